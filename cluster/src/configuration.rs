@@ -3,11 +3,12 @@
 use crate::files::{self, DATA_DIR, DESCRIPTION, NODE, config_path};
 use anyhow::{Context as _, Result};
 use firefly_context::ClusterDescription;
-use firefly_node::{DiskSection, MachinePlan, NodeConfig, RoleSettings};
+use firefly_node::{DiskSection, MachinePlan, NodeConfig};
 use firefly_proto::cluster::{Admission, Machine, Parts};
 use firefly_registry::layout::Role;
 use firefly_store::BackupPlace;
 use fs3_mgmtd::MgmtdSettings;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 /// What a machine should run.
@@ -43,26 +44,21 @@ impl Configuration {
             data_dir: disk.path.clone().into(),
         };
         let member_id = |role: Role| role.member_id(machine.member_ids);
+        machine.address.parse::<IpAddr>().context("the manager sent an invalid address")?;
         let plan = MachinePlan {
-            cluster_id: &description.cluster_id,
-            address: machine.address.parse().context("the manager sent an invalid address")?,
+            cluster: &description,
+            address: &machine.address,
             host: &machine.name,
             port_base: settings.port_base.try_into()?,
             data_dir: Path::new(DATA_DIR),
-            managers: &description.manager,
-            schedulers: &description.scheduler,
             backup: backup.as_ref(),
             manager: member_id(Role::Manager).map(|id| (MgmtdSettings::new(Vec::new()), Some(id))),
             meta: member_id(Role::Meta).map(Some),
             scheduler: member_id(Role::Scheduler).map(|id| (0, Some(id))),
             disks: &machine.disks.iter().map(disk).collect::<Vec<_>>(),
-            agent: scheduler.then_some((machine.id, &machine.address)),
+            agent: scheduler.then_some(machine.id),
         };
-        let mut node = plan.config();
-        (node.net, node.shared_dir) = (description.net.clone(), description.shared_dir.clone());
-        if !description.role_settings.is_empty() {
-            RoleSettings::parse(&description.role_settings)?.apply(&mut node);
-        }
+        let node = plan.config()?;
         let mount_point = crate::mount::parse_mount_point(&settings.mount_point).map_err(anyhow::Error::msg);
         let mount_point =
             file_system.then_some(mount_point).transpose().context("the cluster's mount point is invalid")?;

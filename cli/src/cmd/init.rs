@@ -2,21 +2,20 @@
 
 mod disks;
 mod host;
+mod layout;
 mod parts;
 
 pub use host::Host;
 pub use parts::Part;
 
 use anyhow::{Context as _, Result, bail};
-use firefly_context::{ClusterDescription, Global, Usage};
+use firefly_context::{ClusterDescription, Global};
 use firefly_local::{DEFAULT_PORT_BASE, write_private};
-use firefly_node::{CONFIG_DIR, MachinePlan, NodeConfig};
-use firefly_registry::layout::{FIRST_META_NODE, Role};
+use firefly_node::{CONFIG_DIR, NodeConfig};
 use firefly_store::BackupPlace;
-use firefly_types::{ClusterId, ClusterSecret, NodeId};
-use fs3_mgmtd::{DEFAULT_REPLICATION, MgmtdSettings};
+use firefly_types::{ClusterId, ClusterSecret};
+use layout::{generate, generate_additional};
 use serde_json::json;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -111,59 +110,39 @@ const MAX_PORT_BASE: u16 = 65529;
 
 /// Runs `ff init`.
 pub fn run(args: &InitArgs, global: &Global) -> Result<()> {
+    let dir = &args.dir;
+    let (cluster_file, secret_file) = (dir.join("cluster.toml"), dir.join("secret"));
     if args.add {
-        return add(args, global);
+        return add(args, &cluster_file, global);
     }
-    let configurations = generate(args)?;
-    let InitArgs { dir, .. } = args;
-    if dir.join("cluster.toml").exists() || dir.join("secret").exists() {
+    let mut cluster = ClusterDescription {
+        cluster_id: ClusterId(rand::random()).to_string(),
+        shared_dir: args.shared_dir.clone(),
+        ..Default::default()
+    };
+    let configurations = generate(args, &mut cluster)?;
+    if cluster_file.exists() || secret_file.exists() {
         bail!("{} already contains a cluster: choose another directory, or pass --add", dir.display());
     }
     std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    write_private(&dir.join("secret"), &format!("{}\n", ClusterSecret::generate().to_hex()))
-        .with_context(|| format!("cannot write {}", dir.join("secret").display()))?;
+    write_private(&secret_file, &format!("{}\n", ClusterSecret::generate().to_hex()))
+        .with_context(|| format!("cannot write {}", secret_file.display()))?;
     write_configurations(dir, &configurations)?;
-    let description = describe(&configurations);
-    write(&dir.join("cluster.toml"), &toml::to_string_pretty(&description)?)?;
-    print_next_steps(
-        dir,
-        &description,
-        &configurations,
-        &start_steps(dir, &configurations),
-        START,
-        global.json,
-    );
+    write(&cluster_file, &toml::to_string_pretty(&cluster)?)?;
+    print_next_steps(dir, &cluster, &configurations, &start_steps(&configurations), START, global.json);
     Ok(())
 }
 
-/// The `cluster.toml` of these machines.
-fn describe(configurations: &[(Host, NodeConfig)]) -> ClusterDescription {
-    let at = |listen_address: fn(&NodeConfig) -> Option<SocketAddr>| {
-        let servers =
-            configurations.iter().filter_map(|(_, config)| Some(config.endpoint(listen_address(config)?)));
-        servers.collect::<Vec<_>>().join(",")
-    };
-    ClusterDescription {
-        cluster_id: configurations[0].1.cluster_id.clone(),
-        manager: at(|config| config.manager.as_ref().map(|m| m.listen)),
-        scheduler: at(|config| config.scheduler.as_ref().map(|s| s.listen)),
-        shared_dir: configurations[0].1.shared_dir.clone(),
-        ..Default::default()
-    }
-}
-
-/// The commands that follow the first start of these roles.
-fn start_steps(dir: &Path, configurations: &[(Host, NodeConfig)]) -> Vec<String> {
-    let mut steps = vec![format!("ff --state {} status --wait", dir.display())];
-    if configurations.iter().any(|(_, config)| config.members().next().is_some()) {
-        steps.insert(0, format!("ff --state {} store add", dir.display()));
-    }
-    if configurations.iter().any(|(_, config)| config.meta.is_some()) {
-        let schedule = "fs snapshot schedule set / --hourly 24 --daily 7";
-        steps
-            .push(format!("ff --state {} {schedule}    # recommended: see docs/snapshots.md", dir.display()));
-    }
-    steps
+/// The `ff` commands that follow the first start of these roles.
+fn start_steps(configurations: &[(Host, NodeConfig)]) -> Vec<String> {
+    let has = |role: fn(&NodeConfig) -> bool| configurations.iter().any(|(_, config)| role(config));
+    let schedule = "fs snapshot schedule set / --hourly 24 --daily 7    # recommended: see docs/snapshots.md";
+    let steps = [
+        has(|config| config.members().next().is_some()).then_some("store add"),
+        Some("status --wait"),
+        has(|config| config.meta.is_some()).then_some(schedule),
+    ];
+    steps.into_iter().flatten().map(str::to_owned).collect()
 }
 
 /// The commands that start a new machine, and that apply a changed configuration.
@@ -208,13 +187,13 @@ fn print_next_steps(
     }
     println!("  ssh MACHINE {start}\n");
     println!("then:\n");
-    next_steps.iter().for_each(|line| println!("  {line}"));
+    next_steps.iter().for_each(|step| println!("  ff --state {dir} {step}"));
 }
 
 /// Writes the configurations of machines that join a cluster.
-fn add(args: &InitArgs, global: &Global) -> Result<()> {
+fn add(args: &InitArgs, cluster_file: &Path, global: &Global) -> Result<()> {
     let dir = &args.dir;
-    let mut description: ClusterDescription = firefly_types::config::load(&dir.join("cluster.toml"))?;
+    let mut description: ClusterDescription = firefly_types::config::load(cluster_file)?;
     let mut known = Vec::new();
     for entry in std::fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))? {
         let path = entry?.path();
@@ -223,230 +202,35 @@ fn add(args: &InitArgs, global: &Global) -> Result<()> {
             known.push((address, NodeConfig::load(&path)?));
         }
     }
-    if let Some(part) = parts::missing(args, &description) {
-        let args = InitArgs { only: Some(part), port_base: parts::port_base(&description)?, ..args.clone() };
-        let added = generate(&args)?;
-        let next_steps = start_steps(dir, &added);
-        parts::merge(&mut description, &mut known, added);
+    let missing = parts::missing(args, &description);
+    let args =
+        &InitArgs { only: missing.or(args.only), port_base: parts::port_base(&description)?, ..args.clone() };
+    if missing.is_some() {
+        let added = generate(args, &mut description)?;
+        let next_steps = start_steps(&added);
+        parts::merge(&description, &mut known, added);
         write_configurations(dir, &known)?;
         // Last, so that the command can be repeated after an interruption.
-        write(&dir.join("cluster.toml"), &toml::to_string_pretty(&description)?)?;
+        write(cluster_file, &toml::to_string_pretty(&description)?)?;
         print_next_steps(dir, &description, &known, &next_steps, RESTART, global.json);
         return Ok(());
     }
     let added = generate_additional(args, &description, &known)?;
     write_configurations(dir, &added)?;
-    let servers = added.iter().filter_map(|(_, config)| config.storage.as_ref());
-    let disks = servers.flat_map(|server| server.all_disks());
-    let join = disks.map(|(node, _)| format!("ff --state {} fs disk add {node}", dir.display()));
-    let mut next_steps: Vec<String> = join.collect();
+    let disks = added.iter().flat_map(|(_, config)| &config.storage).flat_map(|server| server.all_disks());
+    let mut next_steps: Vec<String> = disks.map(|(node, _)| format!("fs disk add {node}")).collect();
     if !next_steps.is_empty() {
-        next_steps.push(format!("ff --state {} fs rebalance", dir.display()));
+        next_steps.push("fs rebalance".into());
     }
     print_next_steps(dir, &description, &added, &next_steps, START, global.json);
     Ok(())
-}
-
-/// The configurations of additional machines, with node IDs that no `known` machine has.
-fn generate_additional(
-    args: &InitArgs,
-    description: &ClusterDescription,
-    known: &[(Host, NodeConfig)],
-) -> Result<Vec<(Host, NodeConfig)>> {
-    use MachineRole::{Agent, Storage};
-    let usage = |text: String| anyhow::Error::new(Usage(text));
-    parts::check_roles(args)?;
-    let (manager, scheduler) = (&description.manager, &description.scheduler);
-    if args.control.is_some_and(|members| members != 1) || args.replication.is_some() {
-        return Err(usage(
-            "with --add, --control and --replication only apply to a part that the cluster lacks".into(),
-        ));
-    }
-    let port = parts::port_base(description)?;
-    let mut default = parts::default_roles(false, args.only);
-    default.retain(|role| Part::of(*role).is_in(description));
-    let configs = || known.iter().map(|(_, config)| config);
-    let mut server = configs()
-        .flat_map(|c| &c.storage)
-        .flat_map(|s| s.all_disks())
-        .map(|(node, _)| node)
-        .max()
-        .unwrap_or(FIRST_META_NODE);
-    let mut agent = configs().filter_map(|c| Some(c.agent.as_ref()?.node_id)).max().unwrap_or(0);
-    let mut added: Vec<(Host, NodeConfig)> = Vec::new();
-    for Machine { address, roles } in &args.machines {
-        if known.iter().chain(&added).any(|(other, _)| other == address) {
-            return Err(usage(format!("{address} is already in the cluster")));
-        }
-        let roles = roles.as_deref().unwrap_or(&default);
-        if !roles.iter().all(|role| [Storage, Agent].contains(role)) {
-            return Err(usage(format!(
-                "cannot add {address}: --add supports only the storage and agent roles; see \
-                 docs/high-availability.md for control plane members"
-            )));
-        }
-        let disks = if roles.contains(&Storage) {
-            args.storage.number(address, &args.data, &mut server)
-        } else {
-            Vec::new()
-        };
-        agent += u32::from(roles.contains(&Agent));
-        let host = address.to_string();
-        let plan = MachinePlan {
-            cluster_id: &description.cluster_id,
-            address: address.listen(port).ip(),
-            host: &host,
-            port_base: port,
-            data_dir: &args.data,
-            managers: manager,
-            schedulers: scheduler,
-            backup: None,
-            manager: None,
-            meta: None,
-            scheduler: None,
-            disks: &disks,
-            agent: roles.contains(&Agent).then_some((agent, host.as_str())),
-        };
-        let mut config = plan.config();
-        config.shared_dir.clone_from(&description.shared_dir);
-        args.storage.set_domains(&mut config, address);
-        if let Host::Name(name) = address {
-            config.listen_on_name(name);
-        }
-        added.push((address.clone(), config));
-    }
-    let servers = added.iter().filter(|(_, config)| config.storage.is_some());
-    args.storage.check(&servers.map(|(address, _)| address).collect::<Vec<_>>())?;
-    Ok(added)
-}
-
-/// Other machines that the configuration of a named machine lists.
-const MAX_PEERS: usize = 3;
-/// The smallest control plane that keeps running without one machine.
-const DEFAULT_MEMBERS: usize = 3;
-
-/// One configuration for each machine.
-fn generate(args: &InitArgs) -> Result<Vec<(Host, NodeConfig)>> {
-    use MachineRole::{Agent, Manager, Meta, Scheduler, Storage};
-    let usage = |text: String| anyhow::Error::new(Usage(text));
-    parts::check_roles(args)?;
-    // Explicit roles may name members of their own, to which further ones must not be added unasked.
-    let has_roles = args.machines.iter().any(|machine| machine.roles.is_some());
-    let control =
-        args.control.unwrap_or(if has_roles { 1 } else { args.machines.len().min(DEFAULT_MEMBERS) });
-    if control > args.machines.len() {
-        return Err(usage(format!("--control {control} needs at least {control} machines")));
-    }
-    let defaults = [false, true].map(|has_control_plane| parts::default_roles(has_control_plane, args.only));
-    let machines: Vec<(&Host, &[MachineRole])> = args
-        .machines
-        .iter()
-        .enumerate()
-        .map(|(i, machine)| {
-            (&machine.address, machine.roles.as_deref().unwrap_or(&defaults[usize::from(i < control)]))
-        })
-        .collect();
-    for (i, (address, _)) in machines.iter().enumerate() {
-        if machines[..i].iter().any(|(other, _)| other == address) {
-            return Err(usage(format!("{address} is listed twice")));
-        }
-    }
-    let machines_with =
-        |role: MachineRole| machines.iter().filter(move |(_, roles)| roles.contains(&role)).map(|(a, _)| *a);
-    let has = |part| machines.iter().flat_map(|(_, roles)| *roles).any(|role| Part::of(*role) == part);
-    parts::check_shared_dir(args, has(Part::Fs3))?;
-    for (role, name) in [(Manager, "manager"), (Meta, "metadata server"), (Scheduler, "scheduler")] {
-        match machines_with(role).count() {
-            0 if !has(Part::of(role)) => {}
-            0 => return Err(usage(format!("no machine runs the {name}: assign it with ADDRESS=ROLES"))),
-            // Two members tolerate no outage, but keep the state when a disk is lost.
-            1 | 2 | 3 | 5 => {}
-            n => {
-                return Err(usage(format!(
-                    "{n} machines run the {name}: use up to three, or five, because a quorum is a majority"
-                )));
-            }
-        }
-    }
-    let all = |role: MachineRole, port: u16| {
-        machines_with(role).map(|address| address.endpoint(port)).collect::<Vec<_>>().join(",")
-    };
-    let manager = all(Manager, Role::Manager.port(args.port_base));
-    let scheduler = all(Scheduler, Role::Scheduler.port(args.port_base));
-    // If the machine has the role: its member ID, unless it is the only one.
-    let member = |role: MachineRole, address: &Host| {
-        let id = machines_with(role).position(|it| it == address)? as u64 + 1;
-        Some((machines_with(role).count() > 1).then_some(id))
-    };
-
-    args.storage.check(&machines_with(Storage).collect::<Vec<_>>())?;
-    let mut last = FIRST_META_NODE;
-    let servers: Vec<_> = machines_with(Storage)
-        .map(|address| (address, args.storage.number(address, &args.data, &mut last)))
-        .collect();
-    let node_ids: Vec<NodeId> =
-        servers.iter().flat_map(|(_, disks)| disks).map(|disk| NodeId(disk.node_id)).collect();
-    if node_ids.is_empty() && (has(Part::Fs3) || args.replication.is_some() || args.storage.has_disks()) {
-        return Err(usage("no machine is a storage server: assign the role with ADDRESS=storage".into()));
-    }
-    let mut settings = MgmtdSettings::new(node_ids.clone());
-    let default = (servers.len() >= DEFAULT_REPLICATION as usize).then_some(DEFAULT_REPLICATION);
-    settings.replication = args.replication.or(default);
-    // Only a single machine keeps several replicas on its own disks.
-    let domains = if servers.len() == 1 { node_ids.len() } else { servers.len() };
-    if has(Part::Fs3) && settings.effective_replication() as usize > domains {
-        let replicas = settings.effective_replication();
-        return Err(usage(format!(
-            "{replicas} replicas need as many storage servers, but the cluster has {}: lower --replication or \
-             add machines",
-            servers.len()
-        )));
-    }
-    settings.check().map_err(|error| usage(error.to_string()))?;
-
-    let cluster_id = ClusterId(rand::random()).to_string();
-    let agents = machines.iter().filter(|(_, roles)| roles.contains(&Agent)).count();
-    let agents = u32::try_from(agents).unwrap_or(u32::MAX);
-    let mut next_agent = 0;
-    let configurations = machines.iter().map(|(address, roles)| {
-        next_agent += u32::from(roles.contains(&Agent));
-        let host = address.to_string();
-        let disks = servers.iter().find(|(storage, _)| storage == address).map(|(_, disks)| disks.as_slice());
-        let plan = MachinePlan {
-            cluster_id: &cluster_id,
-            address: address.listen(args.port_base).ip(),
-            host: &host,
-            port_base: args.port_base,
-            data_dir: &args.data,
-            managers: &manager,
-            schedulers: &scheduler,
-            backup: args.backup.as_ref(),
-            manager: member(Manager, address).map(|id| (settings.clone(), id)),
-            meta: member(Meta, address),
-            scheduler: member(Scheduler, address).map(|id| (agents, id)),
-            disks: disks.unwrap_or_default(),
-            agent: roles.contains(&Agent).then_some((next_agent, host.as_str())),
-        };
-        let mut config = plan.config();
-        config.shared_dir.clone_from(&args.shared_dir);
-        args.storage.set_domains(&mut config, address);
-        if let Host::Name(name) = address {
-            config.listen_on_name(name);
-            // The others find the cluster's network by the route to the control plane.
-            if roles.contains(&Manager) || roles.contains(&Scheduler) {
-                let others = machines.iter().filter(|(other, _)| other != address);
-                config.peers = others.take(MAX_PEERS).map(|(other, _)| other.to_string()).collect();
-            }
-        }
-        ((*address).clone(), config)
-    });
-    Ok(configurations.collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use clap::Parser as _;
+    use firefly_types::NodeId;
 
     #[derive(clap::Parser)]
     struct Line {
@@ -454,10 +238,17 @@ mod tests {
         args: InitArgs,
     }
 
-    pub(super) fn generated(line: &str) -> Result<Vec<(Host, NodeConfig)>, String> {
+    pub(super) fn generated_in(
+        cluster: &mut ClusterDescription,
+        line: &str,
+    ) -> Result<Vec<(Host, NodeConfig)>, String> {
         let words = ["init", "dir"].into_iter().chain(line.split(' '));
         let line = Line::try_parse_from(words).map_err(|error| error.to_string())?;
-        generate(&line.args).map_err(|error| error.to_string())
+        generate(&line.args, cluster).map_err(|error| error.to_string())
+    }
+
+    pub(super) fn generated(line: &str) -> Result<Vec<(Host, NodeConfig)>, String> {
+        generated_in(&mut ClusterDescription::default(), line)
     }
 
     #[test]
@@ -516,16 +307,13 @@ mod tests {
 
     #[test]
     fn added_machines_get_unused_node_ids() {
-        let first = generated("10.0.0.1 10.0.0.2").unwrap();
-        let description = ClusterDescription {
-            cluster_id: first[0].1.cluster_id.clone(),
-            manager: "10.0.0.1:7500".into(),
-            scheduler: "10.0.0.1:7501".into(),
-            ..Default::default()
-        };
+        let mut cluster = ClusterDescription { cluster_id: "7".into(), ..Default::default() };
+        let first = generated_in(&mut cluster, "10.0.0.1 10.0.0.2 --port-base 7500").unwrap();
+        cluster.net.tls = true;
         let more = |line: &str| {
             let line = Line::try_parse_from(["init", "--add", "dir"].into_iter().chain(line.split(' ')));
-            generate_additional(&line.unwrap().args, &description, &first).map_err(|error| error.to_string())
+            let args = InitArgs { port_base: parts::port_base(&cluster).unwrap(), ..line.unwrap().args };
+            generate_additional(&args, &cluster, &first).map_err(|error| error.to_string())
         };
         let added = more("10.0.0.3 10.0.0.4=agent 10.0.0.5").unwrap();
         let node_ids = |config: &NodeConfig| {
@@ -534,10 +322,11 @@ mod tests {
         let node_ids: Vec<_> = added.iter().map(|(_, config)| node_ids(config)).collect();
         assert_eq!(node_ids, [(Some(5), Some(3)), (None, Some(4)), (Some(6), Some(5))]);
         assert_eq!(added[0].1.address(), "10.0.0.3:7503");
-        assert_eq!(added[0].1.cluster_id, first[0].1.cluster_id);
+        assert_eq!(added[0].1.cluster_id, "7");
+        assert!(added.iter().all(|(_, config)| config.net.tls));
         for (line, why) in [
             ("10.0.0.2", "already"),
-            ("10.0.0.3 10.0.0.3", "already"),
+            ("10.0.0.3 10.0.0.3", "twice"),
             ("10.0.0.3=meta", "only the storage and agent roles"),
         ] {
             assert!(more(line).unwrap_err().contains(why), "{line}");

@@ -1,11 +1,14 @@
 //! The configuration of one machine of a cluster, as `ff init` and `ff cluster` generate it.
 
 use crate::config::{DiskSection, NodeConfig};
+use crate::role_settings::RoleSettings;
+use anyhow::Result;
+use firefly_context::ClusterDescription;
 use firefly_group::MemberSettings;
 use firefly_registry::layout::{Role, STORAGE_PORT_OFFSET, meta_node};
 use firefly_store::BackupPlace;
 use fs3_mgmtd::MgmtdSettings;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 /// The directory of a machine's configuration, `cluster.toml` and secret.
@@ -13,34 +16,35 @@ pub const CONFIG_DIR: &str = "/etc/firefly";
 
 /// What a machine runs. A control plane role has a member ID if it is replicated.
 pub struct MachinePlan<'a> {
-    pub cluster_id: &'a str,
-    pub address: IpAddr,
+    /// The cluster's servers, and the settings that its machines share.
+    pub cluster: &'a ClusterDescription,
+    /// The IP address or host name at which the other machines reach it.
+    pub address: &'a str,
     /// The machine's name as a failure domain, which must outlast its address.
     pub host: &'a str,
     pub port_base: u16,
     pub data_dir: &'a Path,
-    /// The addresses of the cluster's managers and schedulers, separated by commas.
-    pub managers: &'a str,
-    pub schedulers: &'a str,
     pub backup: Option<&'a BackupPlace>,
     pub manager: Option<(MgmtdSettings, Option<u64>)>,
     pub meta: Option<Option<u64>>,
     /// With the number of compute nodes, or 0 if it can change.
     pub scheduler: Option<(u32, Option<u64>)>,
     pub disks: &'a [DiskSection],
-    /// The agent's node ID, and the host name or address at which its ranks are reached.
-    pub agent: Option<(u32, &'a str)>,
+    /// The agent's node ID.
+    pub agent: Option<u32>,
 }
 
 impl MachinePlan<'_> {
-    pub fn config(self) -> NodeConfig {
-        let Self { address, port_base, managers, .. } = self;
-        let at = |port| SocketAddr::new(address, port);
+    pub fn config(self) -> Result<NodeConfig> {
+        let Self { cluster, address, port_base, .. } = self;
+        let (managers, ip) = (&cluster.manager, address.parse::<IpAddr>().ok());
+        let at = |port| SocketAddr::new(ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port);
         let dir = |name| self.data_dir.join(name);
         let member = |role: Role, id: Option<u64>| {
             Some(MemberSettings { id: id?, listen: at(role.member_port(port_base)), advertise: None })
         };
-        let mut config = NodeConfig::new(self.cluster_id, &Path::new(CONFIG_DIR).join("secret"));
+        let mut config = NodeConfig::new(&cluster.cluster_id, &Path::new(CONFIG_DIR).join("secret"));
+        (config.net, config.shared_dir) = (cluster.net.clone(), cluster.shared_dir.clone());
         if self.manager.is_some() || self.meta.is_some() || self.scheduler.is_some() {
             config.backup = self.backup.cloned();
         }
@@ -71,9 +75,15 @@ impl MachinePlan<'_> {
             );
             config.scheduler.as_mut().expect("just added").member = member(Role::Scheduler, id);
         }
-        if let Some((id, reached_at)) = self.agent {
-            config = config.with_agent(&dir("agent"), id, self.schedulers, reached_at, None);
+        if let Some(id) = self.agent {
+            config = config.with_agent(&dir("agent"), id, &cluster.scheduler, address, None);
         }
-        config
+        if ip.is_none() {
+            config.listen_on_name(address);
+        }
+        if !cluster.role_settings.is_empty() {
+            RoleSettings::parse(&cluster.role_settings)?.apply(&mut config);
+        }
+        Ok(config)
     }
 }

@@ -1,31 +1,21 @@
 //! A machine in the arguments of `ff init`.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::IpAddr;
 use std::str::FromStr;
 
-/// An IP address or a host name.
+/// An IP address in its canonical form, or a host name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Host {
-    Address(IpAddr),
-    Name(String),
-}
+pub struct Host(pub(super) String);
 
 impl Host {
-    /// The listen address. A name has a placeholder: see [`firefly_node::NodeConfig::listen_on_name`].
-    pub(super) fn listen(&self, port: u16) -> SocketAddr {
-        match self {
-            Self::Address(ip) => SocketAddr::new(*ip, port),
-            Self::Name(_) => SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port),
-        }
+    pub(super) fn is_name(&self) -> bool {
+        self.0.parse::<IpAddr>().is_err()
     }
 
     /// The `host:port` that others connect to.
     pub(super) fn endpoint(&self, port: u16) -> String {
-        match self {
-            Self::Address(_) => self.listen(port).to_string(),
-            Self::Name(name) => format!("{name}:{port}"),
-        }
+        if self.0.contains(':') { format!("[{self}]:{port}") } else { format!("{self}:{port}") }
     }
 }
 
@@ -38,7 +28,7 @@ impl FromStr for Host {
             Ok(ip) if ip.is_unspecified() => {
                 Err(format!("other machines cannot reach {ip}: use a specific IP address"))
             }
-            Ok(ip) => Ok(Self::Address(ip)),
+            Ok(ip) => Ok(Self(ip.to_string())),
             // Its configuration would be `cluster.toml`.
             Err(_) if text == "cluster" => {
                 Err("a machine cannot be named \"cluster\": use its full name or its address".into())
@@ -46,7 +36,7 @@ impl FromStr for Host {
             Err(_)
                 if !text.contains(':') && firefly_control::parse_address(&format!("{text}:1")).is_some() =>
             {
-                Ok(Self::Name(text.to_owned()))
+                Ok(Self(text.to_owned()))
             }
             Err(_) => Err(format!(
                 "invalid host name or IP address {text:?}: use the one by which other machines reach this one"
@@ -57,9 +47,6 @@ impl FromStr for Host {
 
 impl fmt::Display for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Address(ip) => ip.fmt(f),
-            Self::Name(name) => name.fmt(f),
-        }
+        self.0.fmt(f)
     }
 }

@@ -84,28 +84,23 @@ pub(super) fn port_base(cluster: &ClusterDescription) -> Result<u16> {
     base.context("invalid server address in cluster.toml")
 }
 
-/// Merges `added`, which is a cluster with only the missing part, into the machines that `cluster` has. A repeat with
+/// Merges `added`, the machines of the part that `cluster` has just gained, into its other `machines`. A repeat with
 /// the same arguments gives the same result.
 pub(super) fn merge(
-    cluster: &mut ClusterDescription,
+    cluster: &ClusterDescription,
     machines: &mut Vec<(Host, NodeConfig)>,
     added: Vec<(Host, NodeConfig)>,
 ) {
-    let servers = super::describe(&added);
-    match servers.has_manager() {
-        true => cluster.manager = servers.manager,
-        false => cluster.scheduler = servers.scheduler,
-    }
     // These settings must be the same on every machine.
     let example = machines.iter().map(|(_, config)| config).max_by_key(|config| config.backup.is_some());
     let example = example.cloned().unwrap_or_default();
     for (host, new) in added {
-        if machines.iter().all(|(known, _)| *known != host) {
-            let mut config = NodeConfig::new(&cluster.cluster_id, &new.secret_file);
-            (config.net.tls, config.shared_dir) = (example.net.tls, cluster.shared_dir.clone());
-            machines.push((host.clone(), config));
+        let at = machines.iter().position(|(known, _)| *known == host).unwrap_or(machines.len());
+        if at == machines.len() {
+            machines.push((host.clone(), new.clone()));
+            machines[at].1.net.tls |= example.net.tls;
         }
-        let (_, config) = machines.iter_mut().find(|(known, _)| *known == host).expect("it was just added");
+        let config = &mut machines[at].1;
         if config.backup.is_none() && (new.manager.is_some() || new.meta.is_some() || new.scheduler.is_some())
         {
             config.backup.clone_from(&example.backup);
@@ -119,8 +114,8 @@ pub(super) fn merge(
         if config.peers.is_empty() {
             config.peers = new.peers;
         }
-        if let Host::Name(name) = &host {
-            config.listen_on_name(name);
+        if host.is_name() {
+            config.listen_on_name(&host.0);
         }
     }
     for scheduler in machines.iter_mut().filter_map(|(_, config)| config.scheduler.as_mut()) {
@@ -130,21 +125,21 @@ pub(super) fn merge(
 
 #[cfg(test)]
 mod tests {
-    use super::super::describe;
-    use super::super::tests::generated;
+    use super::super::tests::{generated, generated_in};
     use super::*;
 
     #[test]
     fn either_part_is_written_alone() {
         for line in ["10.0.0.1 10.0.0.2 --only scheduler", "10.0.0.1=scheduler,agent 10.0.0.2=agent"] {
-            let machines = generated(line).unwrap();
-            let cluster = describe(&machines);
+            let mut cluster = ClusterDescription::default();
+            let machines = generated_in(&mut cluster, line).unwrap();
             assert!(cluster.has_scheduler() && !cluster.has_manager(), "{line}");
             assert!(machines.iter().all(|(_, config)| config.storage.is_none() && config.agent.is_some()));
             assert_eq!(machines[0].1.scheduler.as_ref().unwrap().manager, None);
         }
         for line in ["10.0.0.1 10.0.0.2 --only fs3", "10.0.0.1=manager,meta,storage 10.0.0.2=storage"] {
-            let cluster = describe(&generated(line).unwrap());
+            let mut cluster = ClusterDescription::default();
+            generated_in(&mut cluster, line).unwrap();
             assert!(cluster.has_file_system() && !cluster.has_scheduler(), "{line}");
         }
         for (line, why) in [
@@ -163,10 +158,11 @@ mod tests {
     fn the_two_parts_add_up_to_a_whole_cluster() {
         let layout = "gpu1 gpu2 gpu3 gpu4 --control 3 --port-base 7500 --backup /backup";
         for [first, second] in [["scheduler", "fs3"], ["fs3", "scheduler"]] {
-            let mut machines = generated(&format!("{layout} --only {first}")).unwrap();
-            let mut cluster = describe(&machines);
+            let mut cluster = ClusterDescription { cluster_id: "7".into(), ..Default::default() };
+            let mut machines = generated_in(&mut cluster, &format!("{layout} --only {first}")).unwrap();
             assert_eq!(port_base(&cluster).unwrap(), 7500);
-            merge(&mut cluster, &mut machines, generated(&format!("{layout} --only {second}")).unwrap());
+            let added = generated_in(&mut cluster, &format!("{layout} --only {second}")).unwrap();
+            merge(&cluster, &mut machines, added);
             assert!(cluster.has_file_system() && cluster.has_scheduler());
             for ((_, merged), (_, mut whole)) in machines.iter().zip(generated(layout).unwrap()) {
                 whole.cluster_id.clone_from(&cluster.cluster_id);
