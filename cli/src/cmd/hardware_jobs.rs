@@ -46,9 +46,13 @@ pub(super) fn spec(name: &str, arguments: &[&str], nodes: &[&Node], time_limit: 
     })
 }
 
-pub(super) async fn get(context: &Context, id: JobId) -> Result<Job> {
-    let reply = context.scheduler().await?.get_job(GetJobRequest { job: id.to_string() }).await;
-    Ok(reply.map_err(|status| sentence(&status))?.into_inner())
+pub(super) async fn get(context: &Context, ids: &[JobId]) -> Result<Vec<Job>> {
+    let (mut scheduler, mut jobs) = (context.scheduler().await?, Vec::new());
+    for id in ids {
+        let reply = scheduler.get_job(GetJobRequest { job: id.to_string() }).await;
+        jobs.push(reply.map_err(|status| sentence(&status))?.into_inner());
+    }
+    Ok(jobs)
 }
 
 /// The lines that the job's ranks have printed so far.
@@ -60,8 +64,9 @@ pub(super) async fn output(context: &Context, id: JobId) -> Result<Vec<LogChunk>
 }
 
 /// A failure is harmless, because these jobs end by themselves.
-pub(super) async fn stop(context: &Context, id: JobId, reason: &str) {
-    if let Ok(mut scheduler) = context.scheduler().await {
+pub(super) async fn stop(context: &Context, ids: &[JobId], reason: &str) {
+    let Ok(mut scheduler) = context.scheduler().await else { return };
+    for id in ids {
         let _ = scheduler.stop_job(StopJobRequest { job: id.to_string(), reason: reason.into() }).await;
     }
 }

@@ -133,11 +133,9 @@ async fn start(context: &Context, arguments: &[&str], nodes: &[&Node]) -> Result
 /// Waits until all jobs have ended. Ctrl-C stops them.
 async fn await_all(context: &Context, jobs: &[JobId]) -> Result<Vec<Job>> {
     let (started, mut reported) = (Instant::now(), BTreeSet::new());
+    let mut interruption = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
-        let mut all = Vec::new();
-        for id in jobs {
-            all.push(hardware_jobs::get(context, *id).await?);
-        }
+        let all = hardware_jobs::get(context, jobs).await?;
         if all.iter().all(is_final) {
             return Ok(all);
         }
@@ -150,10 +148,8 @@ async fn await_all(context: &Context, jobs: &[JobId]) -> Result<Vec<Job>> {
         }
         tokio::select! {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
-            _ = tokio::signal::ctrl_c() => {
-                for id in jobs {
-                    hardware_jobs::stop(context, *id, "validation was interrupted").await;
-                }
+            _ = &mut interruption => {
+                hardware_jobs::stop(context, jobs, "validation was interrupted").await;
                 bail!("validation was interrupted; its incomplete results were discarded");
             }
         }

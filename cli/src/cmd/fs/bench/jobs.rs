@@ -69,8 +69,8 @@ impl<'a> Jobs<'a> {
     /// Returns the workers that have started since the last call. `overtime` is the time since the end of `--wait`.
     async fn poll(&mut self, overtime: Option<Duration>) -> Result<Vec<(String, SocketAddr)>> {
         let mut ready = Vec::new();
-        for (id, name) in self.pending.clone() {
-            let job = get(self.context, id).await?;
+        let jobs = get(self.context, &Vec::from_iter(self.pending.iter().map(|(id, _)| *id))).await?;
+        for ((id, name), job) in self.pending.clone().into_iter().zip(jobs) {
             let is_queued = matches!(job.state(), JobState::Pending | JobState::Held);
             let lines = if is_queued { Vec::new() } else { hardware_jobs::output(self.context, id).await? };
             let lines = Vec::from_iter(
@@ -86,11 +86,11 @@ impl<'a> Jobs<'a> {
             } else if is_queued && overtime.is_some() {
                 self.skipped
                     .push(format!("node {name}: it is busy ({}); a longer --wait may help", job.waits_for));
-                self.stop(id).await;
+                self.stop(&[id]).await;
             } else if overtime.is_some_and(|time| time > START_TIMEOUT) {
                 self.failures
                     .push(format!("the client on {name} did not start in time; see `ff job status {id}`"));
-                self.stop(id).await;
+                self.stop(&[id]).await;
             } else {
                 continue;
             }
@@ -99,24 +99,25 @@ impl<'a> Jobs<'a> {
         Ok(ready)
     }
 
-    async fn stop(&self, id: JobId) {
-        hardware_jobs::stop(self.context, id, "the benchmark no longer needs it").await;
+    async fn stop(&self, ids: &[JobId]) {
+        hardware_jobs::stop(self.context, ids, "the benchmark no longer needs it").await;
     }
 
     /// Waits for the jobs that have served, and stops the others.
     pub(super) async fn finish(mut self) {
         let wait = async {
-            while let Some(&id) = self.running.last() {
-                if get(self.context, id).await.is_ok_and(|job| is_final(&job)) {
-                    self.running.pop();
-                } else {
-                    sleep(POLL_INTERVAL).await;
-                }
+            while !self.running.is_empty() {
+                sleep(POLL_INTERVAL).await;
+                let Ok(jobs) = get(self.context, &self.running).await else { continue };
+                self.running =
+                    jobs.iter().filter(|job| !is_final(job)).map(|job| JobId(job.job_id)).collect();
             }
         };
         let _ = timeout(FINISH_TIMEOUT, wait).await;
-        let left = self.pending.iter().map(|(id, _)| id).chain(&self.running);
-        let _ = timeout(FINISH_TIMEOUT, futures::future::join_all(left.map(|id| self.stop(*id)))).await;
+        self.running.extend(self.pending.iter().map(|(id, _)| *id));
+        if !self.running.is_empty() {
+            let _ = timeout(FINISH_TIMEOUT, self.stop(&self.running)).await;
+        }
     }
 }
 
