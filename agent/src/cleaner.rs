@@ -47,11 +47,10 @@ pub(crate) fn discard(path: &Path) {
     }
 }
 
-/// Deletes what an earlier agent has discarded in `dir`, if the name starts with `prefix`.
-pub(crate) fn resume(dir: &Path, prefix: &str) {
+/// Deletes what an earlier agent has discarded in `dir`.
+pub(crate) fn resume(dir: &Path) {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let ours = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
-    ours.map(|entry| entry.path()).filter(|path| is_marked(path)).for_each(|path| discard(&path));
+    entries.map(|entry| entry.path()).filter(|path| is_marked(path)).for_each(|path| discard(&path));
 }
 
 fn is_marked(path: &Path) -> bool {

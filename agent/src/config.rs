@@ -23,7 +23,6 @@ pub struct JobLimits {
     /// agent cannot use cgroups. Default: true.
     pub cgroups: bool,
     /// Bind each rank's CPUs and memory to the NUMA node of its GPU. Default: true.
-    #[serde(skip_serializing_if = "is_true")]
     pub numa_binding: bool,
     /// Maximum number of processes and threads per job on the node. Default: half of the kernel's
     /// limit.
@@ -62,11 +61,6 @@ pub struct JobLimits {
     /// disables this. Default: 16.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mounted_images: Option<u32>,
-}
-
-/// Keeps a key out of written files while it has its default, because 0.2.0 rejects unknown keys.
-fn is_true(value: &bool) -> bool {
-    *value
 }
 
 impl Default for JobLimits {

@@ -18,7 +18,6 @@ pub(crate) enum Feature {
     Containers,
     WritableImages,
     PrivateTmp,
-    Fencing,
 }
 
 impl Feature {
@@ -33,7 +32,6 @@ impl Feature {
             Self::Containers => "containers",
             Self::WritableImages => "writable-images",
             Self::PrivateTmp => "private-tmp",
-            Self::Fencing => "fencing",
         }
     }
 }

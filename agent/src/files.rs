@@ -49,7 +49,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// Version of these files; a shim of the release before speaks the same.
+/// Version of these files; a shim of 0.5.0 has the same.
 pub(crate) const VERSION: u32 = 1;
 
 /// What to run.
@@ -86,8 +86,7 @@ pub(crate) struct Prepare {
     /// Accelerators of the node that the job may use, as a set of bits.
     #[serde(default)]
     pub(crate) gpus: u64,
-    /// The devices that those bits stand for. `None` if the job selects its own, and in files of
-    /// 0.2.0.
+    /// The devices that those bits stand for. `None` if the job selects its own.
     #[serde(default)]
     pub(crate) devices: Option<Vec<Device>>,
     /// Their indices for `CUDA_VISIBLE_DEVICES`, in PCI order. `None` if only their UUIDs are safe.
@@ -138,7 +137,7 @@ pub(crate) struct Prepare {
     /// The first attempt, too, goes on at the end of `output` and `error`.
     #[serde(default)]
     pub(crate) append: bool,
-    /// Which start of the machine it is of; empty: an earlier release does not say.
+    /// Which start of the machine it is of; empty: unknown.
     #[serde(default)]
     pub(crate) boot: String,
     /// Holds its processes to the job's part of the node. `None`: they use what they like.

@@ -50,6 +50,7 @@ mod memory_checkpoints;
 mod mounts;
 mod observe;
 mod oom;
+mod previous_release;
 mod processes;
 mod rank;
 pub mod requirements;

@@ -19,16 +19,11 @@ pub(crate) fn dir(state_dir: &Path, job: u64) -> io::Result<PathBuf> {
 
 /// Creates that directory for the user with these IDs, unless an earlier rank has left it.
 pub(crate) fn create(state_dir: &Path, job: u64, (uid, gid): (u32, u32)) -> io::Result<()> {
-    let name = format!("j{job}");
-    let (dir, legacy) =
-        (shared_memory::create(state_dir)?.join(&name), shared_memory::legacy_path(state_dir, &name)?);
+    let dir = shared_memory::create(state_dir)?.join(format!("j{job}"));
     if shared_memory::is_directory_of(&dir, uid) {
         return Ok(());
     }
     cleaner::discard(&dir);
-    if shared_memory::is_directory_of(&legacy, uid) {
-        return fs::rename(legacy, dir);
-    }
     fs::DirBuilder::new().mode(0o700).create(&dir)?;
     chown(dir, Some(uid), Some(gid))
 }
@@ -92,15 +87,14 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_another_user_has_taken_is_avoided_and_an_own_checkpoint_is_kept() {
+    fn a_file_in_the_way_is_replaced_and_an_own_checkpoint_is_kept() {
         let state = tempfile::tempdir().unwrap();
-        let legacy = |name| shared_memory::legacy_path(state.path(), name).unwrap();
-        fs::write(legacy("j1"), "").unwrap();
-        fs::create_dir_all(legacy("j2").join("run")).unwrap();
+        let memory = shared_memory::create(state.path()).unwrap();
+        fs::write(memory.join("j1"), "").unwrap();
+        fs::create_dir_all(memory.join("j2/run")).unwrap();
         [1, 2].into_iter().for_each(|job| create(state.path(), job, own_ids()).unwrap());
         assert!(dir(state.path(), 1).unwrap().is_dir() && dir(state.path(), 2).unwrap().join("run").is_dir());
-        fs::remove_file(legacy("j1")).unwrap();
-        fs::remove_dir_all(shared_memory::dir(state.path()).unwrap()).unwrap();
+        scheduler_job::remove_tree(&memory).unwrap();
     }
 
     #[test]

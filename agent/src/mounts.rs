@@ -14,8 +14,8 @@ pub(crate) enum MountState {
     Serving(AffectedProcesses),
     /// Its process has died.
     Dead,
-    /// Its process runs release 0.4.0 or older.
-    Outdated,
+    /// The query has failed for another reason, such as a concurrent unmount.
+    Unknown,
     Unresponsive,
 }
 
@@ -31,13 +31,13 @@ pub(crate) fn state(mount_point: &Path) -> MountState {
     match rustix::fs::getxattr(mount_point, AFFECTED_XATTR, &mut value[..]) {
         Ok(length) => MountState::Serving(serde_json::from_slice(&value[..length]).unwrap_or_default()),
         Err(Errno::NOTCONN | Errno::CONNABORTED) => MountState::Dead,
-        Err(_) => MountState::Outdated,
+        Err(_) => MountState::Unknown,
     }
 }
 
 /// Sends the changes of all exited processes. False: a mount may still hold some.
 pub(crate) fn flush(mounts: &[MountEntry]) -> bool {
-    // A fence would change nothing for a mount that is dead or outdated.
+    // A fence would change nothing for a mount that is dead, or has been unmounted.
     mounts.iter().all(|mount| {
         let result = rustix::fs::getxattr(&mount.mountpoint, FLUSH_XATTR, &mut [0u8; 1][..]);
         matches!(result, Ok(_) | Err(Errno::NOTCONN | Errno::NODATA | Errno::OPNOTSUPP))

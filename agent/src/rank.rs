@@ -146,7 +146,7 @@ impl Ranks {
                 None => files::remove_rank(&dir),
             }
         }
-        cleaner::resume(Path::new(files::OUTSIDE), "");
+        cleaner::resume(Path::new(files::OUTSIDE));
         ranks.sweep_tmp();
         ranks.enforcer.sweep(|key| ranks.map.contains_key(&key));
         Ok(ranks)
@@ -175,10 +175,6 @@ impl Ranks {
             return Ok(());
         }
         tracing::info!(rank = %key, "adopted");
-        // An agent of 0.4.0 has created no marker.
-        prepare.iter().filter(|_| !is_over).try_for_each(|prepare| fencing::mark(prepare, &dir))?;
-        // An agent of 0.3.0 has reserved nothing.
-        let _ = state_file::reserve(&dir.join("stop.json"));
         self.shadows.attempt_started(key.job);
         self.map.insert(key, Rank::new(key, dir, status, prepare.as_ref()));
         Ok(())

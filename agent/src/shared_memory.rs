@@ -1,7 +1,7 @@
 //! The agent's directory in `/dev/shm`, for traces and in-memory checkpoints.
 //!
 //! Every user can create names in `/dev/shm`. So the directory has a random name, and only the agent can write to it.
-//! The link `state_dir/memory` points to it. Shims of 0.3.0 use predictable names directly in `/dev/shm`.
+//! The link `state_dir/memory` points to it.
 
 use crate::worker::Worker;
 use crate::{cleaner, files};
@@ -46,29 +46,16 @@ pub(crate) fn release(state_dir: &Path) {
     let _ = dir(state_dir).and_then(fs::remove_dir).and_then(|()| fs::remove_file(state_dir.join(LINK)));
 }
 
-/// The path at which a shim of 0.3.0 keeps `name`.
-pub(crate) fn legacy_path(state_dir: &Path, name: &str) -> io::Result<PathBuf> {
-    Ok(Path::new(ROOT).join(prefix(state_dir)? + name))
-}
-
-/// The paths at which `name` may be, the current one first.
-pub(crate) fn paths(state_dir: &Path, name: &str) -> impl Iterator<Item = PathBuf> {
-    [dir(state_dir).map(|dir| dir.join(name)), legacy_path(state_dir, name)].into_iter().flatten()
-}
-
 pub(crate) fn discard(state_dir: &Path, name: &str) {
-    paths(state_dir, name).for_each(|path| cleaner::discard(&path));
+    if let Ok(dir) = dir(state_dir) {
+        cleaner::discard(&dir.join(name));
+    }
 }
 
 /// The names that earlier agents have left. Resumes their unfinished deletions.
 pub(crate) fn leftovers(worker: &Worker, state_dir: &Path) -> Vec<String> {
-    let places =
-        [dir(state_dir).map(|dir| (dir, String::new())), prefix(state_dir).map(|p| (ROOT.into(), p))];
-    let mut names = Vec::new();
-    for (dir, prefix) in places.into_iter().flatten() {
-        cleaner::resume(&dir, &prefix);
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten().take_while(|_| worker.has_time());
-        names.extend(entries.filter_map(|e| Some(e.file_name().to_str()?.strip_prefix(&prefix)?.to_owned())));
-    }
-    names
+    let Ok(dir) = dir(state_dir) else { return Vec::new() };
+    cleaner::resume(&dir);
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten().take_while(|_| worker.has_time());
+    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }

@@ -45,7 +45,7 @@ impl AgentStatus {
         lock(&self.mounts).iter().any(|mount| match mount {
             MountState::Serving(affected) => affected.waiting.contains(&shim),
             MountState::Unresponsive => true,
-            MountState::Dead | MountState::Outdated => false,
+            MountState::Dead | MountState::Unknown => false,
         })
     }
 

@@ -79,19 +79,14 @@ pub(crate) async fn attach(
         zone: config.place.zone.clone(),
         spine: config.place.spine.clone(),
         leaf: config.place.leaf.clone(),
-        can_suspend: true,
         can_run_images,
-        has_entrypoints: true,
-        has_pins: true,
-        has_fencing: crate::fencing::is_supported(&config.mount_source)
-            && !unavailable.contains_key(Feature::Fencing.name()),
+        has_fencing: crate::fencing::is_supported(&config.mount_source),
         has_check_requests: true,
-        has_sessions: true,
-        has_stacks: true,
         unavailable: unavailable.clone().into_iter().collect(),
         tmp_bytes: ranks.tmp.capacity(),
         last_job_id: ranks.last_job(),
         machine: host.machine.clone(),
+        ..crate::previous_release::hello()
     };
     send(&up, Report::Hello(hello)).await?;
     let call = tokio::time::timeout(SEND_TIMEOUT, client.attach(ReceiverStream::new(reports)));

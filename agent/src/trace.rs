@@ -48,7 +48,7 @@ pub(crate) fn sweep(state_dir: &Path, leftovers: &[String], is_here: impl Fn(Key
 /// The tracks in a rank's trace directory.
 fn read(_: &Worker, state_dir: &Path, key: &str) -> io::Result<Vec<Lane>> {
     let is_dir = |path: &PathBuf| path.symlink_metadata().is_ok_and(|meta| meta.is_dir());
-    let dir = shared_memory::paths(state_dir, key).find(is_dir).ok_or(io::ErrorKind::NotFound)?;
+    let dir = Some(shared_memory::dir(state_dir)?.join(key)).filter(is_dir).ok_or(io::ErrorKind::NotFound)?;
     if fs::read_dir(&dir)?.nth(MAX_FILES).is_some() {
         return Err(io::Error::other(format!("$FIREFLY_TRACE exceeds the limit of {MAX_FILES} files")));
     }

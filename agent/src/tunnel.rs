@@ -57,8 +57,7 @@ fn connect(control: &Path) -> io::Result<UnixStream> {
 async fn run(link: Link, tunnel: u64, control: Option<PathBuf>) -> Result<(), String> {
     let shim = control.ok_or_else(|| "the rank has ended".to_owned()).and_then(|control| {
         let permit = count(&control)?;
-        let shim = connect(&control)
-            .map_err(|e| format!("the rank has ended, or was started by release 0.2.0: {e}"))?;
+        let shim = connect(&control).map_err(|e| format!("the rank has ended: {e}"))?;
         Ok((shim, permit))
     });
     let (requests, stream) = mpsc::channel(MAX_QUEUED_MESSAGES);

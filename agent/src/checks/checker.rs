@@ -3,7 +3,6 @@
 use super::plugins::Plugins;
 use super::{CheckResult, State, kernel, readings};
 use crate::config::{AgentConfig, CheckSettings};
-use crate::features::Feature;
 use crate::mounts::{self, MountState};
 use crate::status::AgentStatus;
 use crate::{cgroup, fencing, state_file, sys};
@@ -223,11 +222,6 @@ impl HealthChecker {
                 ProbeResult::TimedOut => states.push(MountState::Unresponsive),
                 ProbeResult::Pending => {}
             }
-        }
-        if queries_all {
-            let is_outdated = states.iter().any(|state| matches!(state, MountState::Outdated));
-            let cause = "a mount runs release 0.4.0 or older; run `ff fs remount`";
-            self.agent.unavailable.set(Feature::Fencing, is_outdated.then(|| cause.into()));
         }
         let has_failure = required.iter().any(|path| !mounted.contains(path))
             || states.iter().any(|state| matches!(state, MountState::Dead | MountState::Unresponsive));

@@ -11,8 +11,7 @@ const MIN_ADJUST_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Base {
     pub(super) _namespace: File,
-    /// `None` if a shim of release 0.3.0 has built the base.
-    pub(super) limiter: Option<Limiter>,
+    pub(super) limiter: Limiter,
     /// Whether the job's log is still to learn of a full volume.
     pub(super) reports_full: bool,
 }
@@ -35,7 +34,6 @@ impl Bases {
             self.adjusted = Some(Instant::now());
             let siblings = self.count() as u64;
             for Base { limiter, reports_full, .. } in self.by_dir.values_mut() {
-                let Some(limiter) = limiter else { continue };
                 if *reports_full && let Some(notice) = limiter.full_notice() {
                     *reports_full = false;
                     self.warnings.push(notice);

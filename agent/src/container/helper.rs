@@ -53,7 +53,7 @@ impl Request {
     }
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(super) struct Reply {
     /// The directory of the base, and the helper's descriptors of both namespaces and of a directory on the volume.
     pub(super) base_dir: PathBuf,
@@ -110,7 +110,7 @@ fn build_scratch(request: &Request, prepare: &Prepare) -> Result<(Reply, Vec<Fil
     let base_dir = request.attempt_dir(prepare).join(format!("import.{}", std::process::id()));
     let lock = lock(&base_dir).context(format_args!("lock {}", base_dir.display()))?;
     let (state_dir, limit) = (request.state_dir(), prepare.imports.scratch_limit());
-    let volume = Some(Volume::create(&base_dir, state_dir, prepare.uid, limit, imports::SCRATCH.as_ref())?);
+    let volume = Volume::create(&base_dir, state_dir, prepare.uid, limit, imports::SCRATCH.as_ref())?;
     let namespace = File::open("/proc/self/ns/mnt").context("open the mount namespace")?;
     let root = File::open(imports::SCRATCH).context("open the scratch directory")?;
     let reply = Reply {
@@ -119,7 +119,10 @@ fn build_scratch(request: &Request, prepare: &Prepare) -> Result<(Reply, Vec<Fil
         namespace: namespace.as_raw_fd(),
         root: root.as_raw_fd(),
         layer: Layer { volume, warning: None },
-        ..Reply::default()
+        is_container: false,
+        directory: String::new(),
+        entrypoint: Vec::new(),
+        environment: Environment::default(),
     };
     Ok((reply, vec![namespace, root, lock]))
 }
@@ -148,8 +151,9 @@ fn build_container(
     };
     let manifest: Manifest =
         state_file::read(&base_dir.join("manifest.json")).context("read the manifest")?.unwrap_or_default();
-    let layer =
-        state_file::read(&base_dir.join("layer.json")).context("read layer.json")?.unwrap_or_default();
+    let layer = state_file::read(&base_dir.join("layer.json"))
+        .context("read layer.json")?
+        .ok_or("cannot join the container: its layer.json is missing")?;
     let entrypoint = match manifest.entrypoint(&container.image) {
         Err(cause) if container.entrypoint => return Err(cause),
         words => words.unwrap_or_default().to_vec(),
@@ -298,7 +302,7 @@ fn create_base(
         .context("create the writable layer")?;
     layer::mount_image(image, state_dir)?;
     let limit = ByteSize(prepare.layer_bytes.unwrap_or(DEFAULT_LAYER_BYTES));
-    let volume = Some(Volume::create(&dir, state_dir, prepare.uid, limit, layer::VOLUME.as_ref())?);
+    let volume = Volume::create(&dir, state_dir, prepare.uid, limit, layer::VOLUME.as_ref())?;
     let version = format!("{}-{}", digest.digits(), manifest.imported_unix_ms);
     let warning = layer::mount_root(account.credentials, state_dir, &version)?;
     layer::populate(account).context("write to the writable layer")?;

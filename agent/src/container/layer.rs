@@ -32,9 +32,9 @@ pub(super) struct Account<'a> {
 }
 
 /// The record of a base's writable layer, for each shim that uses it.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(super) struct Layer {
-    pub(super) volume: Option<Volume>,
+    pub(super) volume: Volume,
     /// A line for the job's log.
     pub(super) warning: Option<String>,
 }

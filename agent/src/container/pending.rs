@@ -78,8 +78,7 @@ impl Pending {
             let (base, process) = (open(reply.base)?, sys::identify(std::process::id().cast_signed()));
             let record = serde_json::to_vec(&Holder { process, fd: base.as_raw_fd() })?;
             state_file::replace(&entry.key().join(format!("holder.{}", process.pid)), &record, 0o600)?;
-            let limiter =
-                reply.layer.volume.map(|volume| Limiter::new(volume, open(reply.root)?)).transpose()?;
+            let limiter = Limiter::new(reply.layer.volume, open(reply.root)?)?;
             entry.insert(Base { _namespace: base, limiter, reports_full: reply.is_container });
             bases.warnings.extend(reply.layer.warning);
         }

@@ -17,7 +17,6 @@ const LIBRARY_SUFFIX: &str = "/preload.so";
 /// The end of the directory's path, which identifies it in a variable.
 pub(super) const DIR_SUFFIX: &str = "/firefly-probe";
 const PRELOAD: &str = "LD_PRELOAD";
-const PYTHONPATH: &str = "PYTHONPATH";
 const SEPARATORS: [char; 2] = [':', ' '];
 
 /// Writes the files below `parent`, in which the job cannot write. Returns their directory.
@@ -74,15 +73,6 @@ pub(crate) fn set_path(env: &mut Variables, dir: Option<&str>) {
     }
 }
 
-/// Removes the probe of the submitting job. A rank of release 0.4.0 has it in `PYTHONPATH`.
-pub(crate) fn remove_inherited(env: &mut Variables) {
-    set_path(env, None);
-    if let Some(path) = env.remove(PYTHONPATH) {
-        let own: Vec<&str> = path.split(':').filter(|entry| !entry.ends_with(DIR_SUFFIX)).collect();
-        env.extend((!own.is_empty()).then(|| (PYTHONPATH.into(), own.join(":"))));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -102,17 +92,6 @@ mod tests {
         assert_eq!(list(inherited, None).unwrap(), "a:b");
         assert_eq!(list(Some("/r1/firefly-probe/preload.so"), None), None);
         assert_eq!(list(Some(""), None).unwrap(), "");
-    }
-
-    #[test]
-    fn a_job_from_a_rank_of_0_4_0_keeps_only_its_own_path() {
-        for (path, expected) in
-            [("/r/firefly-probe", None), ("/r/firefly-probe:a::b", Some("a::b")), ("", Some(""))]
-        {
-            let mut env = Variables::from([(PYTHONPATH.into(), path.into())]);
-            remove_inherited(&mut env);
-            assert_eq!(env.get(PYTHONPATH).map(String::as_str), expected);
-        }
     }
 
     #[test]

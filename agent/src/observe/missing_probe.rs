@@ -66,8 +66,7 @@ fn cause(environment: &str, command: &str) -> Option<&'static str> {
     let value = |name| environment.split('\0').find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='));
     // A program that sets its process title overwrites the environment that `/proc` shows.
     value(trace::DIR_VARIABLE).filter(|_| value("FIREFLY_PROBE") != Some("0"))?;
-    // A rank that release 0.4.0 has started has the probe in PYTHONPATH.
-    if !["LD_PRELOAD", "PYTHONPATH"].into_iter().filter_map(value).any(|list| list.contains(DIR_SUFFIX)) {
+    if !value("LD_PRELOAD").is_some_and(|list| list.contains(DIR_SUFFIX)) {
         return Some(CLEARED_PRELOAD);
     }
     let options = command.split('\0').skip(1).map_while(|argument| argument.strip_prefix('-'));

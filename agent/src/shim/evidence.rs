@@ -107,7 +107,7 @@ fn fault_of(mount: &MountEntry) -> Option<&'static str> {
         MountState::Serving(affected) if affected.delayed.contains(&shim) => {
             Some("kept the job waiting in an outage")
         }
-        MountState::Serving(_) | MountState::Outdated => None,
+        MountState::Serving(_) | MountState::Unknown => None,
         MountState::Dead => Some("has lost its process"),
         MountState::Unresponsive => Some("does not respond"),
     }

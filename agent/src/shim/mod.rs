@@ -372,7 +372,8 @@ impl Shim {
     fn begin_preparation(&mut self) -> Result<(), String> {
         let user = user::credentials(&self.prepare)?;
         // The directory of the submitting job's probe must not hide an image's LD_PRELOAD.
-        delivery::remove_inherited(&mut self.prepare.env);
+        // The environment may have the probe of the submitting job.
+        delivery::set_path(&mut self.prepare.env, None);
         // Before the container is built, which copies these mounts.
         self.probe = self.prepare.probe.then(|| delivery::install(&files::of_user(&self.dir)));
         let created = self.status_dir.create(user.as_ref());

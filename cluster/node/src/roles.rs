@@ -8,18 +8,15 @@ use crate::lost_metadata::MetadataCheck;
 use crate::{description, file_backup, site};
 use anyhow::Result;
 use firefly_context::SOURCE_PREFIX;
-use firefly_control::{Directory, Link, follow_routing};
+use firefly_control::Directory;
 use firefly_etcd::Site;
 use firefly_net::{Fabric, Identity};
-use firefly_proto::mgmtd::RoutingTable;
 use firefly_proto::scheduler::ClusterInfo;
 use firefly_store::{BackupPlace, Store, StoreOptions};
 use firefly_types::{ClusterId, ClusterSecret, NodeId};
-use fs3_core::format;
 use fs3_mgmtd::{MgmtdConfig, MgmtdSettings};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -52,21 +49,6 @@ impl Node {
             options,
             metadata_check: None,
         }
-    }
-
-    /// Sets `flag` once the cluster has the format `version`.
-    fn flag_format(&self, manager: &str, version: u32, flag: Arc<AtomicBool>) -> Result<()> {
-        let (manager, stop) = (Arc::new(Link::open(manager, &self.secret)?), self.stop.child_token());
-        let done = stop.clone();
-        let check = move |table: RoutingTable| {
-            if table.format_version >= version {
-                flag.store(true, Ordering::Relaxed);
-                done.cancel();
-            }
-            std::future::ready(())
-        };
-        tokio::spawn(follow_routing(manager, RoutingTable::default(), check, stop));
-        Ok(())
     }
 
     pub(crate) async fn manager(&self, section: ManagerSection) -> Result<RoleTask> {
@@ -189,9 +171,6 @@ impl Node {
         config.page =
             scheduler_server::Page::open(section.web_listen, listen, certificate, self.stop.clone()).await;
         config.health = Some(self.health.clone());
-        if let Some(manager) = &section.manager {
-            self.flag_format(manager, format::FOURTH, config.shares_specs.clone())?;
-        }
         config.files = section.manager;
         config.cluster = Some(ClusterInfo {
             cluster_id: self.cluster.to_string(),

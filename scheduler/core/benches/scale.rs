@@ -63,13 +63,9 @@ fn info(id: u32, nodes: u32) -> NodeInfo {
             spine: format!("spine{}", id / 640),
             leaf: format!("leaf{}", id / 64),
         },
-        can_suspend: true,
         can_run_images: true,
-        has_entrypoints: true,
-        has_pins: true,
         has_fencing: false,
         has_check_requests: false,
-        has_sessions: true,
     }
 }
 

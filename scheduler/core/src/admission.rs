@@ -9,32 +9,23 @@ use crate::machine::Core;
 use crate::spec::JobSpec;
 use firefly_types::{ByteSize, JobId};
 
-/// How the journal stores the specification of an array.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SpecStorage {
-    /// Once.
-    Shared,
-    /// With each job, as release 0.3.0 requires.
-    Copied,
-}
-
 impl Core {
     /// Refuses an event that would take a user beyond the limits.
-    pub fn admit(&self, event: &Event, storage: SpecStorage) -> Result<(), Refusal> {
+    pub fn admit(&self, event: &Event) -> Result<(), Refusal> {
         match event {
             // A repeated submission adds nothing, and its sender must learn the job's id.
             Event::Submit { key, .. } if self.keys.contains_key(key) => Ok(()),
-            Event::Submit { spec, .. } => self.admit_submission(spec, storage),
-            Event::Update { job, update } if !update.is_privileged => self.admit_change(*job, storage),
-            Event::SetUserRank { job, .. } => self.admit_change(*job, storage),
+            Event::Submit { spec, .. } => self.admit_submission(spec),
+            Event::Update { job, update } if !update.is_privileged => self.admit_change(*job),
+            Event::SetUserRank { job, .. } => self.admit_change(*job),
             // The jobs of an array have one owner, and change together or not at all.
-            Event::Each(events) => events.first().map_or(Ok(()), |first| self.admit(first, storage)),
+            Event::Each(events) => events.first().map_or(Ok(()), |first| self.admit(first)),
             _ => Ok(()),
         }
     }
 
     /// Refuses a job or an array that would take its user beyond the limits.
-    pub fn admit_submission(&self, spec: &JobSpec, storage: SpecStorage) -> Result<(), Refusal> {
+    pub fn admit_submission(&self, spec: &JobSpec) -> Result<(), Refusal> {
         spec.validate()?;
         let jobs = spec.numbers()?.map_or(1, |numbers| numbers.iter().count() as u64);
         let total = self.unfinished(&spec.user) + Footprint::of_submission(spec, jobs);
@@ -46,14 +37,14 @@ impl Core {
                 spec.user, total.jobs
             )));
         }
-        self.check_bytes("submit the job", &spec.user, total, storage)
+        self.check_bytes("submit the job", &spec.user, total)
     }
 
     /// A change can enlarge a specification, or end its sharing. One request may exceed the limit, but no further one.
-    fn admit_change(&self, id: JobId, storage: SpecStorage) -> Result<(), Refusal> {
+    fn admit_change(&self, id: JobId) -> Result<(), Refusal> {
         let Some(job) = self.jobs.get(&id) else { return Ok(()) };
         let user = &job.spec.user;
-        self.check_bytes(&format!("change {}", job.label()), user, self.unfinished(user), storage)
+        self.check_bytes(&format!("change {}", job.label()), user, self.unfinished(user))
     }
 
     /// The jobs that retention cannot remove.
@@ -61,23 +52,15 @@ impl Core {
         self.jobs.footprint_of(user) - self.finished.footprint_of(user)
     }
 
-    fn check_bytes(
-        &self,
-        operation: &str,
-        user: &str,
-        total: Footprint,
-        storage: SpecStorage,
-    ) -> Result<(), Refusal> {
+    fn check_bytes(&self, operation: &str, user: &str, total: Footprint) -> Result<(), Refusal> {
         let limit = self.policy.max_job_bytes_per_user;
-        let bytes = if storage == SpecStorage::Shared { total.bytes } else { total.unshared_bytes };
-        if bytes <= limit {
+        if total.bytes <= limit {
             return Ok(());
         }
-        let alternative = if total.bytes <= limit { ", or to run `ff upgrade finish`" } else { "" };
         Err(Refusal::OverLimit(format!(
             "cannot {operation}: the unfinished jobs of user {user:?} would take {}, but the limit is {}; stop some, \
-             or ask an administrator to raise `max_job_bytes_per_user`{alternative}",
-            ByteSize(bytes),
+             or ask an administrator to raise `max_job_bytes_per_user`",
+            ByteSize(total.bytes),
             ByteSize(limit)
         )))
     }
@@ -85,7 +68,6 @@ impl Core {
 
 #[cfg(test)]
 mod tests {
-    use super::SpecStorage::{Copied, Shared};
     use super::*;
     use crate::unit_tests::{Bench, spec};
     use crate::{JobUpdate, Policy, Record};
@@ -97,8 +79,8 @@ mod tests {
         JobSpec { user: user.into(), array, env, hold: true, ..spec(1, 1, 0, 0) }
     }
 
-    fn refusal(b: &Bench, event: &Event, storage: SpecStorage) -> String {
-        b.core.admit(event, storage).err().map(|refusal| refusal.to_string()).unwrap_or_default()
+    fn refusal(b: &Bench, event: &Event) -> String {
+        b.core.admit(event).err().map(|refusal| refusal.to_string()).unwrap_or_default()
     }
 
     fn submit(spec: JobSpec, key: &str) -> Event {
@@ -125,30 +107,27 @@ mod tests {
         let mut b = Bench::with(Policy { max_jobs_per_user: 4, ..Policy::default() }, &[]);
         b.step(submit(large("bob", 4), "key"));
         let next = submit(large("bob", 0), "");
-        assert!(refusal(&b, &next, Shared).contains("5 unfinished jobs, but the limit is 4"));
-        assert_eq!(refusal(&b, &submit(large("ann", 4), ""), Shared), "");
-        assert_eq!(refusal(&b, &submit(large("bob", 4), "key"), Shared), "", "a retry gets its job");
+        assert!(refusal(&b, &next).contains("5 unfinished jobs, but the limit is 4"));
+        assert_eq!(refusal(&b, &submit(large("ann", 4), "")), "");
+        assert_eq!(refusal(&b, &submit(large("bob", 4), "key")), "", "a retry gets its job");
         b.step(stop(1..=3));
-        assert!(refusal(&b, &next, Shared).contains("`max_jobs_per_user`"));
+        assert!(refusal(&b, &next).contains("`max_jobs_per_user`"));
         b.step(stop([4]));
         b.core = Core::restore(b.core.policy().clone(), b.core.records(), b.now);
-        assert_eq!(refusal(&b, &submit(large("bob", 4), ""), Shared), "");
+        assert_eq!(refusal(&b, &submit(large("bob", 4), "")), "");
         b.step(Event::Requeue { job: JobId(2), reason: String::new(), hold: true });
-        assert!(refusal(&b, &next, Shared).contains("`max_jobs_per_user`"));
+        assert!(refusal(&b, &next).contains("`max_jobs_per_user`"));
     }
 
     #[test]
-    fn an_array_counts_its_specification_once_if_the_journal_shares_it() {
+    fn an_array_counts_its_specification_once() {
         let mut b = Bench::with(Policy { max_job_bytes_per_user: 200_000, ..Policy::default() }, &[]);
         let array = submit(large("bob", 20), "");
-        assert!(
-            refusal(&b, &array, Copied).contains("`max_job_bytes_per_user`, or to run `ff upgrade finish`")
-        );
-        assert_eq!(refusal(&b, &array, Shared), "");
+        assert_eq!(refusal(&b, &array), "");
         b.step(array);
         for id in 1..=4 {
             let change = rename([id], &format!("own name {id}"));
-            assert_eq!(refusal(&b, &change, Shared).contains("cannot change j1[3]"), id == 4);
+            assert_eq!(refusal(&b, &change).contains("cannot change j1[3]"), id == 4);
             b.step(change);
         }
     }
@@ -160,9 +139,9 @@ mod tests {
             b.submit_spec(large(user, 0));
         }
         let next = submit(large("bob", 0), "");
-        assert!(refusal(&b, &next, Shared).ends_with("`max_job_bytes_per_user`"));
+        assert!(refusal(&b, &next).ends_with("`max_job_bytes_per_user`"));
         b.step(stop(1..=3));
-        assert_eq!(refusal(&b, &next, Shared), "");
+        assert_eq!(refusal(&b, &next), "");
         b.step(next);
         assert_eq!(b.core.jobs().map(|job| job.id.0).collect::<Vec<_>>(), [1, 3, 4, 5]);
     }
@@ -185,16 +164,5 @@ mod tests {
             job.spec = JobSpec::clone(&job.spec).into();
         }
         assert_eq!(copies(&Core::restore(Policy::default(), records, b.now)), 1);
-    }
-
-    #[test]
-    fn oversized_records_of_earlier_releases_shrink_when_they_are_restored() {
-        let mut b = Bench::with(Policy::default(), &[1]);
-        let id = b.submit_spec(JobSpec { only_nodes: vec!["n1".into(); 20_000], ..large("bob", 0) });
-        b.step(Event::Hold { job: id, reason: "€".repeat(1 << 20) });
-        let core = Core::restore(Policy::default(), b.core.records(), b.now);
-        let job = core.job(id).unwrap();
-        assert_eq!(job.spec.only_nodes, ["n1"]);
-        assert!(job.hold.as_ref().is_some_and(|reason| (1..=16 << 10).contains(&reason.len())));
     }
 }

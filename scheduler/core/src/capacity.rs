@@ -15,7 +15,6 @@ use std::sync::Arc;
 pub(crate) struct Kind {
     pub(crate) group: String,
     pub(crate) full: Amount,
-    pub(crate) can_suspend: bool,
 }
 
 /// For whom a node is kept: a search that may use one kind may use those above it, too.
@@ -89,15 +88,6 @@ pub(crate) struct Standing {
     pool: usize,
     /// Of what the node says about itself: kind and place are those of this description.
     described: u64,
-}
-
-/// Which nodes a search may use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Reach {
-    /// Those kept for somebody, too, up to this kind.
-    pub(crate) kept: Kept,
-    /// Only those that can suspend.
-    pub(crate) suspending: bool,
 }
 
 /// Free nodes of one kind, kept for the same.
@@ -217,7 +207,7 @@ impl Capacity {
     /// The pool of nodes like this one. Pools stay: sites have few kinds of nodes.
     fn pool_of(&mut self, node: &Node) -> usize {
         let info = &node.record.info;
-        let kind = Kind { group: info.group.clone(), full: info.amount(), can_suspend: info.can_suspend };
+        let kind = Kind { group: info.group.clone(), full: info.amount() };
         let of_group = self.by_group.entry(info.group.clone()).or_default();
         if let Some(known) = of_group.iter().find(|p| *self.pools[**p].kind == kind) {
             return *known;
@@ -277,10 +267,8 @@ impl Capacity {
         of_group.filter(move |pool| each.fits(&pool.kind.full))
     }
 
-    fn shelves<'a>(&'a self, group: &str, each: &'a Amount, reach: Reach) -> impl Iterator<Item = &'a Shelf> {
-        self.pools(group, each)
-            .filter(move |pool| pool.kind.can_suspend || !reach.suspending)
-            .flat_map(move |pool| pool.shelves.iter().take(1 + reach.kept as usize))
+    fn shelves<'a>(&'a self, group: &str, each: &'a Amount, reach: Kept) -> impl Iterator<Item = &'a Shelf> {
+        self.pools(group, each).flat_map(move |pool| pool.shelves.iter().take(1 + reach as usize))
     }
 
     /// Nodes in service that are large enough, by zone.
@@ -301,13 +289,13 @@ impl Capacity {
 
     /// Nodes that have so much left, for whomever they are kept.
     pub(crate) fn with_room(&self, group: &str, each: &Amount) -> usize {
-        let all = Reach { kept: Kept::Claimed, suspending: false };
+        let all = Kept::Claimed;
         let left = self.shelves(group, each, all).flat_map(|shelf| &shelf.by_free);
         left.filter(|(free, _)| each.fits(free)).map(|(_, nodes)| nodes.len()).sum()
     }
 
     /// Idle nodes that are large enough.
-    pub(crate) fn idle(&self, group: &str, each: &Amount, reach: Reach) -> usize {
+    pub(crate) fn idle(&self, group: &str, each: &Amount, reach: Kept) -> usize {
         self.shelves(group, each, reach).map(|s| s.idle_nodes).sum()
     }
 
@@ -316,7 +304,7 @@ impl Capacity {
         &'a self,
         group: &'a str,
         each: &'a Amount,
-        reach: Reach,
+        reach: Kept,
         avoid: &BTreeSet<NodeId>,
     ) -> Idle<'a> {
         let mut places = Idle::new();
@@ -335,7 +323,7 @@ impl Capacity {
         &self,
         group: &str,
         each: &Amount,
-        reach: Reach,
+        reach: Kept,
         avoid: &BTreeSet<NodeId>,
     ) -> Option<NodeId> {
         let mut best: Option<(Amount, NodeId)> = None;

@@ -13,7 +13,7 @@
 //!   head can start.
 
 use crate::amount::Amount;
-use crate::capacity::{Kept, Reach};
+use crate::capacity::Kept;
 use crate::event::Now;
 use crate::job::Opportunistic;
 use crate::machine::{Core, Out, reached};
@@ -24,6 +24,7 @@ use crate::queue::{ClassId, ShapeId};
 use crate::quota::Owner;
 use crate::timers::Timer;
 use firefly_types::{JobId, Nanos, NodeId};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Time after which a shape that nobody can give way to is looked at again.
@@ -59,8 +60,7 @@ impl Core {
         let occupants = self.occupants(id, true, now);
         let plan = match occupants.is_empty() {
             true => None,
-            // From nodes that cannot suspend it could not leave again when the head starts.
-            false => self.plan_besides(id, &occupants, &self.unable, 0, now),
+            false => self.plan_besides(id, &occupants, &BTreeSet::new(), 0, now),
         };
         let Some(plan) = plan.filter(|p| !self.in_several_zones(&p.nodes)) else {
             return true;
@@ -173,8 +173,7 @@ impl Core {
             return true;
         }
         let standbys = self.policy.standbys(group) as usize;
-        let idle =
-            || self.capacity.idle(group, &Amount::default(), Reach { kept: Kept::Open, suspending: false });
+        let idle = || self.capacity.idle(group, &Amount::default(), Kept::Open);
         standbys > 0 && idle() + self.filled(id, group, standbys).len() < standbys
     }
 }

@@ -18,7 +18,7 @@
 //!   would be a pure loss if another job then claimed the nodes.
 //! * The job's time limit leaves enough time to recover that cost.
 
-use crate::capacity::{Kept, Reach};
+use crate::capacity::Kept;
 use crate::event::Now;
 use crate::fit::Span;
 use crate::job::{Attempt, Job, Stage};
@@ -185,7 +185,7 @@ impl Core {
     fn attainable_nodes(&self, job: &Job, now: Now) -> usize {
         let (Some(attempt), Ok((avoid, span))) = (job.attempt(), self.span(job, now)) else { return 0 };
         let (group, each) = (job.spec.group.as_str(), job.spec.request());
-        let reach = Reach { kept: Kept::Open, suspending: false };
+        let reach = Kept::Open;
         let mut places = self.capacity.idle_places(group, &each, reach, &avoid);
         let own: Vec<NodeId> =
             attempt.seats_held().map(|seat| seat.node).filter(|n| !avoid.contains(n)).collect();
@@ -209,7 +209,7 @@ impl Core {
     /// When to restart a running attempt on `nodes` nodes, which have been available `since` then.
     /// `None` means never.
     fn grows_at(&self, job: &Job, nodes: usize, since: Nanos, now: Now) -> Option<Nanos> {
-        let attempt = job.attempt().filter(|attempt| self.can_suspend(job, attempt))?;
+        let attempt = job.attempt().filter(|_| job.spec.suspendable)?;
         let ms = Duration::from_millis;
         let has = attempt.seats.len();
         let pause = self.suspend_cost_ms(job.suspend_cost_ms).saturating_mul(has as u64);

@@ -122,7 +122,7 @@ fn after_a_failure_a_job_resumes_on_the_remaining_nodes() {
 #[test]
 fn a_lost_node_is_used_again_when_it_is_back_but_not_a_third_time() {
     let mut b = Bench::with(Policy::default(), &[]);
-    let info = || NodeInfo { slots: 1, cores: 1, can_suspend: true, ..NodeInfo::default() };
+    let info = || NodeInfo { slots: 1, cores: 1, ..NodeInfo::default() };
     for node in [1, 2] {
         b.join(node, info(), Vec::new());
     }

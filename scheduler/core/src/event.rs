@@ -162,7 +162,6 @@ pub enum Event {
         report: RankReport,
         /// Other reports follow at once, or a tick: who may start is decided after the last of them,
         /// when a gang's nodes are free together.
-        #[serde(default)]
         more: bool,
     },
     /// User code has come to a step.
@@ -282,13 +281,11 @@ pub enum Record {
 /// What a user's jobs used of a group on a day, without those that are still kept.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccountRecord {
-    /// Day since 1970, in UTC; 0: before accounts were kept by day.
-    #[serde(default)]
+    /// Day since 1970, in UTC.
     pub day: u32,
     /// Whose.
     pub user: String,
     /// Of which pool.
-    #[serde(default)]
     pub group: String,
     /// How much.
     pub used: Usage,

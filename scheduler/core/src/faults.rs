@@ -370,12 +370,8 @@ impl Core {
                 let jobs: Vec<JobId> = n.jobs().collect();
                 self.reindex(*node);
                 for job in jobs {
-                    let can = self
-                        .jobs
-                        .get(&job)
-                        .is_some_and(|j| j.attempt().is_some_and(|a| self.can_suspend(j, a)));
                     // The others finish first: the window opens for them when they end.
-                    if can {
+                    if self.jobs.get(&job).is_some_and(|j| j.spec.suspendable) {
                         let reason = format!("maintenance of {node}: {}", window.reason);
                         self.suspend(job, reason, false, now, out);
                     }
@@ -392,20 +388,17 @@ impl Core {
             let left = job.unused_limit_ms();
             let in_time =
                 job.spec.time_limit_ms > 0 && now.unix_ms.saturating_add(left) <= window.from_unix_ms;
-            if near && !in_time {
-                closing.extend(window.nodes.iter().filter(|n| {
-                    let can = self.nodes.get(n).is_some_and(|n| n.record.info.can_suspend);
-                    !(can && job.spec.suspendable)
-                }));
+            if near && !in_time && !job.spec.suspendable {
+                closing.extend(&window.nodes);
             }
         }
         closing
     }
 
-    /// Nodes that a job must not get: maintenance comes, it has named others, or they lack a feature.
+    /// Nodes that a job must not get: maintenance comes, it has named others, or they cannot run its image.
     pub(crate) fn barred_nodes(&self, job: &Job, now: Now) -> BTreeSet<NodeId> {
         let mut barred = self.closing_nodes(job, now);
-        if job.spec.names_nodes() || crate::features::Features::of(&job.spec).any() {
+        if job.spec.names_nodes() || job.spec.container.is_some() {
             barred.extend(self.nodes.values().filter(|n| !job.spec.wants(n)).map(|n| n.record.id));
         }
         barred

@@ -1,7 +1,7 @@
 //! Whether a job may start, and where: its owner's and its array's limits, its span, its nodes.
 
 use crate::amount::Amount;
-use crate::capacity::{Kept, Reach};
+use crate::capacity::Kept;
 use crate::event::Now;
 use crate::job::Job;
 use crate::machine::{Core, planted};
@@ -105,7 +105,6 @@ impl Core {
         let spec = &job.spec;
         let lends = self.lends(filling);
         let owner = Owner::of(job);
-        let suspending = filling && self.policy.backfill == Backfill::Opportunistic;
         let (group, each) = (spec.group.as_str(), spec.request());
         let (avoid, span) = self.span(job, now)?;
         if span == Span::Crossing && self.crossing_full(job.id) {
@@ -114,10 +113,9 @@ impl Core {
         // Open nodes first; those that somebody waits for only if need be.
         let mut block = Block::NoRoom;
         for kept in Kept::ALL.into_iter().take_while(|k| *k <= kept) {
-            let reach = Reach { kept, suspending };
             let mut most = spec.largest() as usize;
             loop {
-                match self.choose_within(job, group, &each, reach, &avoid, span, filling, most) {
+                match self.choose_within(job, group, &each, kept, &avoid, span, filling, most) {
                     Ok(nodes)
                         if lends || self.quota_allows(job.id, &owner, self.held_on(job, nodes.iter())) =>
                     {
@@ -146,7 +144,7 @@ impl Core {
         job: &Job,
         group: &str,
         each: &Amount,
-        reach: Reach,
+        reach: Kept,
         avoid: &BTreeSet<NodeId>,
         span: Span,
         filling: bool,

@@ -82,10 +82,6 @@ impl Core {
         if census != self.census {
             return Err(format!("{:?} are counted as known", self.census));
         }
-        let unable = self.nodes.values().filter(|n| !n.record.info.can_suspend).map(|n| n.record.id);
-        if unable.collect::<BTreeSet<_>>() != self.unable {
-            return Err(format!("{:?} are listed as unable to suspend", self.unable));
-        }
         match seats.iter().next() {
             Some((id, jobs)) => Err(format!("{id} is unknown but holds {jobs:?}")),
             None => Ok(()),

@@ -76,28 +76,21 @@ pub struct Job {
     /// A person's wish to end it, with the reason: an intent that outlives every restart.
     pub stop: Option<String>,
     /// A wish to hold it, with the reason: it is held as soon as it is pending.
-    #[serde(default)]
     pub hold: Option<String>,
     /// Priority that counts: the one asked for, or less after a demotion.
-    #[serde(default)]
     pub priority: i32,
     /// Jobs that it still waits for.
-    #[serde(default)]
     pub waits_for: Vec<Dependency>,
     /// Its array: id of the first job, and its index.
-    #[serde(default)]
     pub array: Option<(JobId, u32)>,
     /// What it has held, over all attempts, up to the last seat given back.
-    #[serde(default)]
     pub days: Days,
     /// Milliseconds that user code has run, over all ended attempts.
-    #[serde(default)]
     pub ran_ms: u64,
     /// Node-milliseconds that an elastic job has had in these beyond its smallest number of nodes.
     #[serde(default)]
     pub extra_node_ms: u64,
     /// Since when it could have started, milliseconds since 1970; 0: it could not, or runs.
-    #[serde(default)]
     pub waiting_unix_ms: u64,
     /// Milliseconds that it has waited for room in all, up to its last start.
     #[serde(default)]
@@ -107,25 +100,18 @@ pub struct Job {
     pub by_age_ms: Option<u64>,
     /// Its last attempt was ended by a fault that is not its own: it goes before its equals and
     /// may use standbys.
-    #[serde(default)]
     pub recovering: bool,
     /// Times that it was suspended.
-    #[serde(default)]
     pub suspensions: u32,
     /// When it was suspended lately, milliseconds since 1970: bounds how often.
-    #[serde(default)]
     pub suspended_unix_ms: Vec<u64>,
     /// Measured milliseconds of suspending and starting again, smoothed; 0: not measured.
-    #[serde(default)]
     pub suspend_cost_ms: u64,
     /// Highest step that it has reported as saved.
-    #[serde(default)]
     pub saved_step: u64,
     /// Attempts in a row that ended without a new saved step, once it reports steps.
-    #[serde(default)]
     pub no_progress: u32,
     /// Nodes that it is kept away from, until when (milliseconds since 1970).
-    #[serde(default)]
     pub avoid: BTreeMap<NodeId, u64>,
     /// The current attempt is being ended so that the job can be requeued.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -256,7 +242,7 @@ impl Job {
     /// How long it would have run in all ended attempts if each had had as many nodes as it has now.
     pub(crate) fn had_ms(&self) -> u64 {
         match (self.extra_node_ms, u64::from(self.nodes())) {
-            (0, nodes) if nodes == self.spec.nodes.into() => self.ran_ms,
+            (0, nodes) if nodes == u64::from(self.spec.nodes) => self.ran_ms,
             (extra, nodes) => self
                 .ran_ms
                 .saturating_mul(self.spec.nodes.into())
@@ -309,16 +295,12 @@ pub struct Attempt {
     /// Port for the rendezvous on the node of rank 0.
     pub master_port: u16,
     /// By node of the gang, in the order of ranks.
-    #[serde(default)]
     pub seats: Vec<Seat>,
     /// Why it must give way on demand, if so.
-    #[serde(default)]
     pub opportunistic: Option<Opportunistic>,
     /// Whether it was overdue when placed: it is not displaced for being in the way of another.
-    #[serde(default)]
     pub overdue: bool,
     /// Highest step heard of.
-    #[serde(default)]
     pub step: u64,
     /// The highest step that was observed while the progress timeout was watched. The program did not report it.
     #[serde(skip)]
@@ -341,7 +323,6 @@ pub struct Attempt {
     #[serde(skip)]
     pub progress_at: Nanos,
     /// The suspend handshake.
-    #[serde(default)]
     pub suspend: Option<Suspend>,
     /// How the rank ended whose failure ended the attempt, as a shell tells it.
     #[serde(default)]

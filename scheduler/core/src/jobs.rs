@@ -7,11 +7,9 @@
 //! needs of them is therefore kept side by side as well, see [`Holder`].
 
 mod footprint;
-mod oversized;
 mod shared_spec;
 
 pub(crate) use footprint::Footprint;
-pub(crate) use oversized::shrink;
 pub use shared_spec::SharedSpec;
 
 use crate::baseline::Lateness;

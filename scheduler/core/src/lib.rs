@@ -102,7 +102,6 @@
 //! | any number of jobs spans zones | 2 |
 //! | an exclusive job shares its node | 3 |
 //! | jobs give way although the other does not fit then | 1 |
-//! | agents that cannot suspend are asked to | 3 |
 //! | a held job starts | 1 |
 //! | a job starts before the one that it needs | 1 |
 //! | any number of nodes is cordoned by alarms | 2 |
@@ -147,7 +146,6 @@ mod event;
 mod fair;
 mod fault_actions;
 mod faults;
-mod features;
 mod fit;
 mod forecast;
 mod gpu_type;
@@ -157,6 +155,7 @@ mod job;
 mod job_update;
 mod jobs;
 mod machine;
+mod migrate;
 mod node;
 mod node_loss;
 mod order;
@@ -167,6 +166,7 @@ mod policy;
 mod preempt;
 mod presence;
 mod preset;
+mod previous_release;
 mod queue;
 mod quota;
 mod replay;
@@ -188,6 +188,8 @@ mod why;
 
 #[cfg(test)]
 mod backfill_tests;
+#[cfg(test)]
+mod container_tests;
 #[cfg(test)]
 mod elastic_tests;
 #[cfg(test)]
@@ -212,7 +214,6 @@ mod unit_tests;
 mod why_tests;
 
 pub use accounts::{Charge, Days};
-pub use admission::SpecStorage;
 pub use amount::{Amount, Usage};
 pub use array::Numbers;
 pub use event::{
@@ -223,7 +224,6 @@ pub use fault_actions::{
     Observation, RepeatedFailure,
 };
 pub use faults::{Fault, Maintenance};
-pub use features::{Container, Pin};
 pub use forecast::ExpectedStart;
 pub use health::REQUESTED_CHECKS;
 pub use job::{
@@ -243,7 +243,8 @@ pub use quota::Quota;
 pub use replay::{Difference, Entry, LOG_VERSION, Outcome, Replay, Start};
 pub use retention::SKIPPED;
 pub use spec::{
-    After, Dependency, JobSpec, LAST_SIGNAL, NOTIFY_EVENTS, Origin, RESERVED, SLURM_SETTABLE, is_mail_address,
+    After, Container, Dependency, JobSpec, LAST_SIGNAL, MOST_NODES, NOTIFY_EVENTS, Origin, Pin, RESERVED,
+    SLURM_SETTABLE, is_mail_address,
 };
 pub use text::counted;
 pub use why::{Binding, Change, Explanation};

@@ -74,8 +74,6 @@ pub struct Core {
     pub(crate) ledger: Ledger,
     /// The first blocked job of each group, as of the last pass.
     pub(crate) heads: BTreeMap<String, JobId>,
-    /// Nodes whose agents cannot suspend.
-    pub(crate) unable: BTreeSet<NodeId>,
     /// What the blocked job at the head of each group waits for.
     pub(crate) reservations: BTreeMap<String, Reservation>,
     /// What jobs behind the heads wait for.
@@ -129,7 +127,6 @@ pub(crate) enum Planted {
     CrossZoneUncounted,
     GangSharesNodes,
     PreemptsInVain,
-    SuspendsUnable,
     HeldJobStarts,
     DependencyIgnored,
     AutoCordonUncapped,
@@ -224,7 +221,6 @@ impl Core {
             timers: Timers::default(),
             ledger: Ledger::default(),
             heads: BTreeMap::new(),
-            unable: BTreeSet::new(),
             reservations: BTreeMap::new(),
             claims: BTreeMap::new(),
             asked: BTreeMap::new(),

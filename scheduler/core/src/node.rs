@@ -33,7 +33,7 @@ pub struct NodeInfo {
     pub slots: u32,
     /// Memory.
     pub memory_bytes: u64,
-    /// What jobs can have of its disk as their own `/tmp`, all together. Agents of earlier releases give them none.
+    /// What jobs can have of its disk as their own `/tmp`, all together.
     #[serde(default)]
     pub tmp_bytes: u64,
     /// Accelerators; more than 64 count as 64.
@@ -42,31 +42,17 @@ pub struct NodeInfo {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub gpu_type: String,
     /// Pool of nodes of one kind.
-    #[serde(default)]
     pub group: String,
     /// Where it stands.
-    #[serde(default)]
     pub place: Place,
-    /// Whether its agent carries out the suspend handshake. What it cannot do is never decided.
-    #[serde(default)]
-    pub can_suspend: bool,
     /// Whether its agent can run containers.
-    #[serde(default, skip_serializing_if = "crate::spec::is_default")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_run_images: bool,
-    /// Whether its agent passes a job's command to the image's entrypoint on request.
-    #[serde(default, skip_serializing_if = "crate::spec::is_default")]
-    pub has_entrypoints: bool,
-    /// Whether its agent gives a job its pinned snapshots.
-    #[serde(default, skip_serializing_if = "crate::spec::is_default")]
-    pub has_pins: bool,
-    /// Whether its agent supports sessions, ports, idle timeouts and code snapshots.
-    #[serde(default, skip_serializing_if = "crate::spec::is_default")]
-    pub has_sessions: bool,
     /// Whether fs3 can fence its attempts.
-    #[serde(default, skip_serializing_if = "crate::spec::is_default")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_fencing: bool,
     /// Whether its agent runs its health checks on request.
-    #[serde(default, skip_serializing_if = "crate::spec::is_default")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_check_requests: bool,
     /// The identity of its machine, as text. Empty if it is unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -91,11 +77,11 @@ impl NodeInfo {
 pub struct NodeRecord {
     pub id: NodeId,
     /// As last told.
+    #[serde(serialize_with = "crate::previous_release::node_info")]
     pub info: NodeInfo,
     /// Why it gets no new ranks, if so.
     pub cordon: Option<String>,
     /// When the scheduler cordoned it by itself; 0: a person did, or nobody.
-    #[serde(default)]
     pub auto_cordon_unix_ms: u64,
     /// Checks that have failed and not passed since, with what they saw: it gets no new ranks.
     #[serde(default)]

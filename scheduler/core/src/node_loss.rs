@@ -90,7 +90,7 @@ impl Core {
         let note = match is_enforced {
             true => format!("fs3 has fenced attempt {}", epoch.0),
             false => {
-                format!("cannot fence attempt {}: the cluster has no fs3 of release 0.5.0 or newer", epoch.0)
+                format!("cannot fence attempt {}: the cluster has no fs3", epoch.0)
             }
         };
         out.notes.push((id, epoch, note));

@@ -20,7 +20,7 @@
 //! index of free capacity says that something grew.
 
 use crate::amount::Amount;
-use crate::capacity::{Kept, Reach};
+use crate::capacity::Kept;
 use crate::event::Now;
 use crate::fit::Block;
 use crate::job::{Opportunistic, Stage};
@@ -262,11 +262,12 @@ impl Core {
         let generation = self.capacity.generation;
         let idle = self.capacity.idle(group, &Amount::default(), reach);
         let largest = if mode == Mode::Passing { self.largest_passing(group) } else { u32::MAX };
+        let must_suspend = filling && self.policy.backfill == Backfill::Opportunistic;
         let (mut fitting, mut in_vain) = (Vec::new(), Vec::new());
         for (id, shape) in self.queue.shapes(group) {
             let too_many = shape.whole && shape.nodes as usize > idle;
-            let tried = self.tried.get(&id).is_some_and(|t| t.in_vain(filling, reach.kept, generation));
-            if too_many || tried || shape.nodes > largest || (reach.suspending && !shape.suspendable) {
+            let tried = self.tried.get(&id).is_some_and(|t| t.in_vain(filling, reach, generation));
+            if too_many || tried || shape.nodes > largest || (must_suspend && !shape.suspendable) {
                 continue;
             }
             if shape.whole || self.capacity.room(group, &shape.each, reach, &BTreeSet::new()).is_some() {
@@ -276,7 +277,7 @@ impl Core {
             }
         }
         for id in in_vain {
-            self.remember(id, filling, reach.kept, generation);
+            self.remember(id, filling, reach, generation);
         }
         (!fitting.is_empty()).then_some(Scope::Shapes(fitting))
     }
@@ -307,7 +308,7 @@ impl Core {
             }
             return;
         }
-        let (filling, kept) = (mode == Mode::Filling, self.reach(group, mode).kept);
+        let (filling, kept) = (mode == Mode::Filling, self.reach(group, mode));
         let tried = self.tried.get(&shape);
         if tried.is_some_and(|t| t.in_vain(filling, kept, self.capacity.generation)) {
             shapes.retain(|s| *s != shape);
@@ -324,21 +325,16 @@ impl Core {
     }
 
     /// Nodes that may be taken.
-    fn reach(&self, group: &str, mode: Mode) -> Reach {
+    fn reach(&self, group: &str, mode: Mode) -> Kept {
         match mode {
-            Mode::Leading => Reach { kept: Kept::Claimed, suspending: false },
-            Mode::Passing | Mode::Claiming | Mode::InTime => Reach { kept: Kept::Held, suspending: false },
-            Mode::Entitled => {
-                let kept = if planted!(self, HeadOvertaken) { Kept::Held } else { Kept::Open };
-                Reach { kept, suspending: false }
-            }
+            Mode::Leading => Kept::Claimed,
+            Mode::Passing | Mode::Claiming | Mode::InTime => Kept::Held,
+            Mode::Entitled if planted!(self, HeadOvertaken) => Kept::Held,
+            Mode::Entitled => Kept::Open,
             // Nodes whose occupants are leaving for the head will be needed in a moment.
-            Mode::Filling => Reach {
-                kept: match self.reservations.get(group) {
-                    Some(r) if r.waits.is_empty() => Kept::Open,
-                    _ => Kept::Held,
-                },
-                suspending: self.policy.backfill == Backfill::Opportunistic,
+            Mode::Filling => match self.reservations.get(group) {
+                Some(r) if r.waits.is_empty() => Kept::Open,
+                _ => Kept::Held,
             },
         }
     }
@@ -371,7 +367,7 @@ impl Core {
         if !may {
             return Err(Block::NoRoom);
         }
-        let started = self.try_start(id, class, mode, self.reach(group, mode).kept, now, out);
+        let started = self.try_start(id, class, mode, self.reach(group, mode), now, out);
         if mode == Mode::Filling && is_head && started.is_ok() {
             // There was room for it, if not for standbys besides: it fills those, and somebody else is the head.
             reached!(self, "heads on standbys");
@@ -413,8 +409,7 @@ impl Core {
     fn promote(&mut self, group: &str, now: Now, out: &mut Out) {
         for id in self.opportunistic.clone() {
             let Some(job) = self.jobs.get(&id).filter(|j| j.spec.group == group) else { continue };
-            let idle =
-                self.capacity.idle(group, &job.spec.request(), Reach { kept: Kept::Open, suspending: false });
+            let idle = self.capacity.idle(group, &job.spec.request(), Kept::Open);
             if idle < self.policy.standbys(group) as usize {
                 continue;
             }

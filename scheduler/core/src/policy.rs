@@ -5,32 +5,10 @@ use crate::order::OrderBy;
 use crate::preempt::Displace;
 use crate::preset::Preset;
 use crate::quota::Quota;
-use crate::spec::is_default;
 use firefly_types::Backoff;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// The default of `max_user_priority`.
-const MAX_USER_PRIORITY: i32 = 40;
-
-/// `ff job policy` of release 0.2.0 rejects unknown keys.
-fn is_default_max_user_priority(priority: &i32) -> bool {
-    *priority == MAX_USER_PRIORITY
-}
-
-const MAX_JOBS_PER_USER: u64 = 200_000;
-const MAX_JOB_BYTES_PER_USER: u64 = 4 << 30;
-const MAX_SESSIONS_PER_USER: u64 = 1_024;
-const MAX_STREAMS_PER_USER: u64 = 4_096;
-const MAX_HANG_RESTARTS: u64 = 10;
-const MAX_FAULT_REQUEUES: u64 = 10;
-const IDLE_GPUS_TIMEOUT_MS: u64 = 1_800_000;
-
-/// Leaves a default out, because `ff job policy` of release 0.3.0 rejects unknown keys.
-fn equals<const DEFAULT: u64>(value: &u64) -> bool {
-    *value == DEFAULT
-}
 
 /// Times, limits and rules of the scheduler.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,11 +28,9 @@ pub struct Policy {
     pub orphan_margin_ms: u64,
     /// Action after the loss of a node, for jobs without `--on-node-loss`: wait for the orphan lease, or fence the
     /// attempt in fs3 after at most 25 s and restart. Default: wait.
-    #[serde(skip_serializing_if = "is_default")]
     pub on_node_loss: NodeLossAction,
     /// Maximum number of a job's failures that are attributed to storage or the network, since its last reported
     /// checkpoint or 12 h of run time without one of them. Further ones count towards `max_restarts`. Default: 10.
-    #[serde(skip_serializing_if = "equals::<MAX_FAULT_REQUEUES>")]
     pub max_fault_requeues: u64,
     /// Timeout for preparing all ranks of an attempt. Default: 2 min.
     pub start_timeout_ms: u64,
@@ -77,24 +53,19 @@ pub struct Policy {
     pub max_finished_jobs: usize,
     /// Maximum number of unfinished jobs per user. All jobs of an array count until the last one ends.
     /// Default: 200,000.
-    #[serde(skip_serializing_if = "equals::<MAX_JOBS_PER_USER>")]
     pub max_jobs_per_user: u64,
     /// Maximum size of one user's jobs in the scheduler's memory. Finished jobs are removed to stay within it,
     /// and then submissions are refused. Default: 4 GiB, enough for 100,000 jobs with a large environment each.
-    #[serde(skip_serializing_if = "equals::<MAX_JOB_BYTES_PER_USER>")]
     pub max_job_bytes_per_user: u64,
     /// Maximum number of open connections into jobs per user: `ff job exec`, `ssh`, `forward`, and `srun` from
     /// outside the job. Default: 1,024.
-    #[serde(skip_serializing_if = "equals::<MAX_SESSIONS_PER_USER>")]
     pub max_sessions_per_user: u64,
     /// Maximum number of open streams of each kind per user: job watches, logs, standard input and traces.
     /// Default: 4,096.
-    #[serde(skip_serializing_if = "equals::<MAX_STREAMS_PER_USER>")]
     pub max_streams_per_user: u64,
 
     /// Scheduling preset: default, easy, easy-fair-share or fifo. It sets `order`, `backfill`,
     /// `preemption` and `borrow`. Default: none, so these four keys apply.
-    // Omitted if unset, because earlier releases reject unknown keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preset: Option<Preset>,
     /// Rules that order the queue. The first rule that distinguishes two jobs decides. Default:
@@ -165,28 +136,21 @@ pub struct Policy {
     pub no_progress: u32,
     /// Number of consecutive attempts that fail at the same step after which a job is not restarted again.
     /// Default: 0, which sets no limit.
-    #[serde(skip_serializing_if = "is_default")]
     pub max_same_step_failures: u64,
     /// Keep the PyTorch probe out of all jobs. Default: false.
-    #[serde(skip_serializing_if = "is_default")]
     pub no_probe: bool,
     /// Action after a hang, for jobs without `--on-hang`: report or restart. Interactive jobs and jobs with
     /// `--no-requeue` are only reported. Default: report.
-    #[serde(skip_serializing_if = "is_default")]
     pub on_hang: HangAction,
     /// Time without progress that counts as a hang, for jobs without `--hang-timeout`. Default: 0, so it is learnt
     /// from each job's steps.
-    #[serde(skip_serializing_if = "is_default")]
     pub hang_timeout_ms: u64,
     /// Maximum number of restarts of one job after hangs, in addition to its `--max-restarts`. Default: 10.
-    #[serde(skip_serializing_if = "equals::<MAX_HANG_RESTARTS>")]
     pub max_hang_restarts: u64,
     /// Action when all GPUs of a job stay idle, for jobs without `--on-idle-gpus`: report, notify or stop. Default:
     /// report.
-    #[serde(skip_serializing_if = "is_default")]
     pub on_idle_gpus: IdleGpuAction,
     /// Time for which GPUs may be idle, for jobs without `--idle-gpus-timeout`. Default: 30 min. 0 disables it.
-    #[serde(skip_serializing_if = "equals::<IDLE_GPUS_TIMEOUT_MS>")]
     pub idle_gpus_timeout_ms: u64,
     /// Time for which a job avoids a node whose failure ended its attempt. Default: 24 h.
     pub avoid_ms: u64,
@@ -208,22 +172,17 @@ pub struct Policy {
     pub auto_cordon_window_ms: u64,
     /// Highest priority that a token with the user role can give a job. Default: 40 (very-high), so that such jobs can
     /// be preempted.
-    #[serde(skip_serializing_if = "is_default_max_user_priority")]
     pub max_user_priority: i32,
     /// Exceptions to `max_user_priority`, by user name. Default: none.
-    #[serde(skip_serializing_if = "is_default")]
     pub user_priorities: BTreeMap<String, i32>,
     /// Hide other users' jobs from tokens with the user role. Default: false; they see the queue without commands,
     /// environments and paths.
-    #[serde(skip_serializing_if = "is_default")]
     pub private_queue: bool,
     /// Program and arguments that send notifications by mail, such as `["/usr/bin/mail"]`. The scheduler appends
     /// `-s SUBJECT ADDRESS` and writes the text to standard input. Default: none; no mail is sent.
-    #[serde(skip_serializing_if = "is_default")]
     pub mail_command: Vec<String>,
     /// Origins to which tokens with the user role can send notifications, such as `["https://hooks.example.org"]`.
     /// Default: none, so that users cannot make the scheduler call internal services.
-    #[serde(skip_serializing_if = "is_default")]
     pub webhook_origins: Vec<String>,
     /// Time before a maintenance window from which its nodes accept no job that could overlap the
     /// window and cannot be suspended. Default: 24 h.
@@ -303,7 +262,7 @@ impl Default for Policy {
             orphan_lease_ms: 600_000,
             orphan_margin_ms: 30_000,
             on_node_loss: NodeLossAction::Wait,
-            max_fault_requeues: MAX_FAULT_REQUEUES,
+            max_fault_requeues: 10,
             start_timeout_ms: 120_000,
             restart_initial_ms: 1_000,
             restart_max_ms: 300_000,
@@ -311,10 +270,10 @@ impl Default for Policy {
             max_unstable_attempts: 20,
             finished_retention_ms: 30 * 86_400_000,
             max_finished_jobs: 10_000,
-            max_jobs_per_user: MAX_JOBS_PER_USER,
-            max_job_bytes_per_user: MAX_JOB_BYTES_PER_USER,
-            max_sessions_per_user: MAX_SESSIONS_PER_USER,
-            max_streams_per_user: MAX_STREAMS_PER_USER,
+            max_jobs_per_user: 200_000,
+            max_job_bytes_per_user: 4 << 30,
+            max_sessions_per_user: 1_024,
+            max_streams_per_user: 4_096,
             preset: None,
             order: vec![
                 OrderBy::Overdue,
@@ -358,16 +317,16 @@ impl Default for Policy {
             no_probe: false,
             on_hang: HangAction::Report,
             hang_timeout_ms: 0,
-            max_hang_restarts: MAX_HANG_RESTARTS,
+            max_hang_restarts: 10,
             on_idle_gpus: IdleGpuAction::Report,
-            idle_gpus_timeout_ms: IDLE_GPUS_TIMEOUT_MS,
+            idle_gpus_timeout_ms: 1_800_000,
             avoid_ms: 24 * HOUR,
             max_avoided_nodes: 16,
             strikes: 3,
             strike_window_ms: 24 * HOUR,
             auto_cordon_percent: 5,
             auto_cordon_leaf_percent: 20,
-            max_user_priority: MAX_USER_PRIORITY,
+            max_user_priority: 40,
             user_priorities: BTreeMap::new(),
             private_queue: false,
             mail_command: Vec::new(),

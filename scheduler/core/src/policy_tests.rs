@@ -14,9 +14,8 @@ fn quiet(policy: Policy) -> Policy {
     Policy { silent_after_ms: FOREVER, agent_lease_ms: FOREVER, ..policy }
 }
 
-/// `n` nodes that can suspend.
 pub(crate) fn bench(n: u32, policy: Policy) -> Bench {
-    bench_of(n, policy, |info, _| info.can_suspend = true)
+    bench_of(n, policy, |_, _| {})
 }
 
 pub(crate) fn bench_of(n: u32, policy: Policy, change: impl Fn(&mut NodeInfo, u32)) -> Bench {
@@ -197,20 +196,6 @@ fn a_requeue_during_a_suspension_counts_as_one_and_keeps_the_hold() {
 }
 
 #[test]
-fn where_agents_cannot_suspend_nothing_fills_and_nobody_is_asked() {
-    let mut b = bench_of(2, Policy::default(), |_, _| {});
-    let running = b.submit_spec(gang(1, "a", 0));
-    b.run(running);
-    let head = b.submit_spec(gang(2, "b", 9));
-    let filler = b.submit_spec(gang(1, "c", 0));
-    assert_eq!([b.state(head), b.state(filler)], [JobState::Pending, JobState::Pending]);
-    let d = b.wait(100_000);
-    assert!(asked(&d).is_empty());
-    let refused = b.step(Event::Suspend { job: running, reason: String::new() }).pop();
-    assert!(matches!(refused, Some(Decision::Answer(Answer::Refused(Refusal::NotNow(_))))), "{refused:?}");
-}
-
-#[test]
 fn nobody_is_displaced_in_vain_or_before_the_quantum() {
     let mut b = bench(2, Policy::default());
     let (low, stays) = (b.submit_spec(gang(1, "a", 0)), b.submit_spec(firm(1, "b", 0)));
@@ -379,7 +364,7 @@ fn who_holds_little_runs_longer() {
     let mut b = bench(4, b.core.policy().clone());
     let small: Vec<JobId> = (0..4).map(|_| b.submit_spec(gang(1, "a", 0))).collect();
     small.iter().for_each(|job| b.run(*job));
-    let info = NodeInfo { slots: 1, cores: 1, can_suspend: true, ..NodeInfo::default() };
+    let info = NodeInfo { slots: 1, cores: 1, ..NodeInfo::default() };
     for id in 5..=8 {
         b.join(id, info.clone(), Vec::new());
     }
@@ -710,10 +695,18 @@ fn a_hang_is_ended() {
 }
 
 #[test]
+fn a_job_that_is_not_suspendable_cannot_be_suspended() {
+    let mut b = bench(1, Policy::default());
+    let job = b.submit_spec(firm(1, "a", 0));
+    b.run(job);
+    let refused = b.step(Event::Suspend { job, reason: String::new() }).pop();
+    assert!(matches!(refused, Some(Decision::Answer(Answer::Refused(Refusal::NotNow(_))))), "{refused:?}");
+}
+
+#[test]
 fn maintenance_comes_on_time() {
-    let mut b = bench_of(2, Policy::default(), |info, id| info.can_suspend = id == 1);
-    // The kinds differ, and the one that cannot suspend is taken first.
-    let (two, one) = (b.submit_spec(gang(1, "a", 0)), b.submit_spec(gang(1, "a", 0)));
+    let mut b = bench(2, Policy::default());
+    let (one, two) = (b.submit_spec(gang(1, "a", 0)), b.submit_spec(firm(1, "a", 0)));
     assert_eq!([b.nodes_of(one), b.nodes_of(two)], [[1], [2]]);
     b.run(one);
     b.run(two);
@@ -727,10 +720,10 @@ fn maintenance_comes_on_time() {
     };
     b.step(Event::Maintain(window));
     b.end(two, 0);
-    // One node cannot suspend: only what is over in time starts there.
-    let long = b.submit_spec(gang(1, "a", 0));
+    // A job that cannot be suspended starts only if it ends before the window.
+    let long = b.submit_spec(firm(1, "a", 0));
     assert_eq!(b.explain(long).binding, Binding::NoRoom, "{:?}", b.explain(long));
-    let short = b.submit_spec(JobSpec { time_limit_ms: 600_000, ..gang(1, "b", 0) });
+    let short = b.submit_spec(JobSpec { time_limit_ms: 600_000, ..firm(1, "b", 0) });
     assert_eq!(b.state(short), JobState::Starting);
     b.run(short);
     b.end(short, 0);
@@ -792,7 +785,7 @@ fn a_recorded_day_replays_to_the_same_decisions_and_another_policy_differs() {
         entries.push(Entry { now: b.now, event, decisions });
     };
     for id in 1..=2 {
-        let info = NodeInfo { slots: 4, cores: 4, can_suspend: true, ..NodeInfo::default() };
+        let info = NodeInfo { slots: 4, cores: 4, ..NodeInfo::default() };
         step(&mut b, Event::Hello { node: NodeId(id), info, inventory: Vec::new() });
     }
     for spec in [firm(1, "a", 0), firm(2, "b", 0), gang(1, "c", 0)] {
@@ -857,21 +850,4 @@ fn who_has_had_much_gives_way_also_to_those_behind_a_head_that_must_wait() {
     b.step(Event::Stop { job: old, reason: String::new() });
     b.end(stays, 0);
     assert_eq!(b.state(head), JobState::Starting);
-}
-
-/// It could not leave again when the head starts.
-#[test]
-fn nobody_gives_way_for_a_job_that_would_hold_up_the_head() {
-    for can_suspend in [true, false] {
-        let mut b = bench_of(4, Policy::default(), |info, id| info.can_suspend = id != 1 || can_suspend);
-        let [over, stays, old] =
-            [firm(1, "a", 0), firm(2, "a", 0), gang(1, "b", 0)].map(|s| b.submit_spec(s));
-        [over, stays, old].into_iter().for_each(|j| b.run(j));
-        assert_eq!([over, stays, old].map(|j| b.nodes_of(j)), [vec![1], vec![2, 3], vec![4]]);
-        b.submit_spec(gang(4, "c", 0));
-        b.end(over, 0);
-        b.submit_spec(gang(2, "d", 0));
-        let expected = if can_suspend { [old].into() } else { [].into() };
-        assert_eq!(asked(&b.wait(7_200)), expected, "node 1 can suspend: {can_suspend}");
-    }
 }

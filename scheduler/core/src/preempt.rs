@@ -2,7 +2,7 @@
 //!
 //! Rules name whom a waiting job may displace; guards hold whatever the rules say:
 //!
-//! * only what can be suspended, on nodes that all can suspend;
+//! * only what can be suspended;
 //! * never a job of `exempt_priority` or more, unless it runs opportunistically;
 //! * nobody before its quantum (opportunistic attempts excepted), and nobody more often than
 //!   `suspensions_per_hour`;
@@ -12,7 +12,7 @@
 
 use crate::baseline::{self, Bounds};
 use crate::event::Now;
-use crate::job::{Attempt, Job, Stage, millis};
+use crate::job::{Job, Stage, millis};
 use crate::jobs::Holder;
 use crate::machine::{Core, planted};
 use crate::order::{self, Urgency};
@@ -181,13 +181,12 @@ impl Core {
             return Grip::Firm;
         }
         // Last what needs a look at the job itself.
-        if !running.gave_way && self.unable.is_empty() {
+        if !running.gave_way {
             return Grip::Loose;
         }
         let Some(job) = self.jobs.get(&running.job) else { return Grip::Firm };
         let often = || job.suspended_lately(now) >= policy.suspensions_per_hour as usize;
-        let able = job.attempt().is_some_and(|attempt| self.can_suspend(job, attempt));
-        if able && (opportunistic || !often()) { Grip::Loose } else { Grip::Firm }
+        if opportunistic || !often() { Grip::Loose } else { Grip::Firm }
     }
 
     /// When `running` has given way to `waiting`, if only its quantum or its time slice is in the way.
@@ -205,13 +204,6 @@ impl Core {
             self.grip(&asks, &holder, then) == Grip::Loose
         })?;
         Some(end + self.suspend_grace(running))
-    }
-
-    /// Whether the attempt can be asked to give way at all.
-    pub(crate) fn can_suspend(&self, job: &Job, attempt: &Attempt) -> bool {
-        let nodes_can =
-            || self.unable.is_empty() || attempt.seats_held().all(|s| !self.unable.contains(&s.node));
-        job.spec.suspendable && (nodes_can() || planted!(self, SuspendsUnable))
     }
 
     /// Time that an attempt may run at least, if a suspension costs that much by measurement.

@@ -107,7 +107,6 @@ impl Core {
     pub(crate) fn know(&mut self, id: NodeId, now: Now) {
         if !self.nodes.contains_key(&id) {
             let record = NodeRecord::new(id);
-            self.unable.insert(id);
             self.census.add(&record.info);
             self.nodes.insert(id, Node::new(record, now.mono));
             self.grown = Some(now.mono);
@@ -138,7 +137,6 @@ impl Core {
     pub(crate) fn forget_node(&mut self, id: NodeId) {
         if let Some(node) = self.nodes.remove(&id) {
             self.census.remove(&node.record.info);
-            self.unable.remove(&id);
             self.reindex(id);
         }
     }
@@ -162,12 +160,6 @@ impl Core {
             self.census.add(&info);
             node.record.info = info;
             node.described += 1;
-            // Who never suspends is the exception; a list of them spares looks at whole gangs.
-            if node.record.info.can_suspend {
-                self.unable.remove(&id);
-            } else {
-                self.unable.insert(id);
-            }
             out.dirty_nodes.insert(id);
             // A new GPU type or feature may suit a waiting job, although no capacity was added.
             self.wake(&slices[1].1, true);

@@ -13,7 +13,6 @@
 //! comes free, a pass asks which shapes fit, and looks at the classes of those only.
 
 use crate::amount::Amount;
-use crate::features::Features;
 use crate::job::Job;
 use crate::order::{self, Key};
 use crate::policy::Policy;
@@ -39,7 +38,7 @@ pub(crate) struct Shape {
     pub(crate) each: Amount,
     pub(crate) suspendable: bool,
     one_zone: bool,
-    features: Features,
+    has_container: bool,
     recovering: bool,
     /// Jobs with memories of their own (nodes to avoid, lost rights) share with nobody.
     alone: Option<JobId>,
@@ -192,7 +191,7 @@ impl Queue {
             each: spec.request(),
             suspendable: spec.suspendable,
             one_zone: spec.one_zone,
-            features: Features::of(spec),
+            has_container: spec.container.is_some(),
             recovering: job.recovering,
             alone: alone.then_some(job.id),
         };
@@ -432,7 +431,7 @@ impl Shape {
             each: Amount::default(),
             suspendable: false,
             one_zone: false,
-            features: Features::default(),
+            has_container: false,
             recovering: false,
             alone: None,
         }

@@ -11,8 +11,7 @@ use crate::jobs::SharedSpec;
 use crate::machine::Core;
 use crate::policy::Policy;
 use firefly_types::JobId;
-use serde::ser::SerializeStruct;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 
 /// The first line of a log.
@@ -39,51 +38,14 @@ impl Start {
 /// The version that this code writes.
 pub const LOG_VERSION: u32 = 1;
 
-/// Every further line.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
-#[serde(from = "StoredEntry")]
+/// Every further line. Its decoder is in `migrate`.
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Entry {
     pub now: Now,
     /// What happened.
     pub event: Event,
     /// What was decided.
     pub decisions: Vec<Decision>,
-}
-
-/// An entry in the log. Release 0.3.0 does not know [`Event::Observed`], so that is stored beside a tick.
-/// The same holds for release 0.4.0 and [`Event::AttemptFenced`].
-#[derive(Deserialize)]
-struct StoredEntry {
-    now: Now,
-    event: Event,
-    observation: Option<Event>,
-    fence: Option<Event>,
-    #[serde(deserialize_with = "decisions_with_specs")]
-    decisions: Vec<Decision>,
-}
-
-impl From<StoredEntry> for Entry {
-    fn from(StoredEntry { now, event, observation, fence, decisions }: StoredEntry) -> Self {
-        Self { now, event: observation.or(fence).unwrap_or(event), decisions }
-    }
-}
-
-impl Serialize for Entry {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let own_key = match self.event {
-            Event::Observed { .. } => Some("observation"),
-            Event::AttemptFenced { .. } => Some("fence"),
-            _ => None,
-        };
-        let mut line = serializer.serialize_struct("Entry", 3 + usize::from(own_key.is_some()))?;
-        line.serialize_field("now", &self.now)?;
-        line.serialize_field("event", if own_key.is_some() { &Event::Tick } else { &self.event })?;
-        if let Some(key) = own_key {
-            line.serialize_field(key, &self.event)?;
-        }
-        line.serialize_field("decisions", &self.decisions)?;
-        line.end()
-    }
 }
 
 impl Entry {
@@ -128,7 +90,9 @@ fn records_with_specs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<
     Ok(records)
 }
 
-fn decisions_with_specs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Decision>, D::Error> {
+pub(crate) fn decisions_with_specs<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<Decision>, D::Error> {
     let mut decisions = Vec::deserialize(deserializer)?;
     restore_omitted(persisted(&mut decisions));
     Ok(decisions)
@@ -234,7 +198,7 @@ fn durable(mut decisions: Vec<Decision>) -> Vec<Decision> {
         job.overdue_since = None;
         job.due_since = None;
         (job.steps_late, job.next_step) = Default::default();
-        // Logs of earlier versions lack these; what follows from them is seen by itself.
+        // A restart estimates these again. The decisions that follow from them are still compared.
         (job.waited_ms, job.by_age_ms) = (0, None);
         job.half_cost_ms = None;
         for attempt in &mut job.attempts {

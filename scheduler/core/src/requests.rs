@@ -3,9 +3,8 @@
 use crate::accounts::AccountKey;
 use crate::amount::Amount;
 use crate::event::{AccountRecord, Answer, Now, Record, Refusal};
-use crate::features::Features;
 use crate::job::{EndCause, Job, JobState, Stage};
-use crate::jobs::{SharedSpec, shrink};
+use crate::jobs::SharedSpec;
 use crate::machine::{Core, Out, planted};
 use crate::order;
 use crate::policy::{Backfill, Policy};
@@ -109,7 +108,7 @@ impl Core {
             self.large_enough(spec)?;
         }
         self.has_gpu_type(spec, grows)?;
-        self.has_features(spec, grows)?;
+        self.can_run_image(spec, grows)?;
         if spec.names_nodes() {
             let mut names = spec.only_nodes.iter().chain(&spec.without_nodes);
             if let Some(name) = names.find(|name| !self.nodes.values().any(|n| n.is_called(name))) {
@@ -164,23 +163,21 @@ impl Core {
         )))
     }
 
-    /// Refuses a job that needs a feature which too few nodes of its group have.
-    fn has_features(&self, spec: &JobSpec, grows: bool) -> Result<(), Refusal> {
-        let features = Features::of(spec);
-        if !features.any() {
+    /// Refuses a job with an image if too few nodes of its group can run containers.
+    fn can_run_image(&self, spec: &JobSpec, grows: bool) -> Result<(), Refusal> {
+        if spec.container.is_none() {
             return Ok(());
         }
         let of_group = || self.nodes.values().map(|n| &n.record.info).filter(|info| info.group == spec.group);
-        let able = of_group().filter(|info| features.missing_on(info).is_none()).count();
-        match of_group().find_map(|info| features.missing_on(info)) {
-            Some(missing) if able < if grows { 1 } else { spec.nodes as usize } => {
-                Err(Refusal::Invalid(format!(
-                    "the job requests {}, but its group has {able} that can run it: {missing}",
-                    counted(spec.nodes, "node")
-                )))
-            }
-            _ => Ok(()),
+        let able = of_group().filter(|info| info.can_run_images).count();
+        if able == of_group().count() || able >= if grows { 1 } else { spec.nodes as usize } {
+            return Ok(());
         }
+        Err(Refusal::Invalid(format!(
+            "the job requests {}, but its group has {able} that can run it: images require an agent that runs as \
+             root, crun or runc, and mkfs.ext4",
+            counted(spec.nodes, "node")
+        )))
     }
 
     /// Refuses what too few nodes have, in the words of whoever asks.
@@ -266,7 +263,7 @@ impl Core {
             let Some(attempt) = job.attempt() else { continue };
             match attempt.stage {
                 Stage::Preparing => self.begin_end(id, EndCause::Suspended, reason.to_owned(), now, out),
-                Stage::Running if self.can_suspend(job, attempt) => {
+                Stage::Running if job.spec.suspendable => {
                     self.suspend(id, reason.to_owned(), false, now, out);
                 }
                 Stage::Running if requeue && !job.spec.no_requeue => {
@@ -592,14 +589,8 @@ impl Core {
 
     fn take_record(&mut self, record: Record, now: Now) {
         match record {
-            Record::Job(mut job) => {
-                shrink(&mut job);
-                self.jobs.insert(job);
-            }
+            Record::Job(job) => self.jobs.insert(job),
             Record::Node(node) => {
-                if !node.info.can_suspend {
-                    self.unable.insert(node.id);
-                }
                 self.census.add(&node.info);
                 if let Some(old) = self.nodes.insert(node.id, crate::Node::new(*node, now.mono)) {
                     self.census.remove(&old.record.info);

@@ -13,7 +13,7 @@
 //! not, nobody is: preemption that does not let the head start would be loss without gain.
 
 use crate::amount::Amount;
-use crate::capacity::{Kept, Reach, Standing};
+use crate::capacity::{Kept, Standing};
 use crate::event::Now;
 use crate::fit::Span;
 use crate::job::{EndCause, Job, Stage};
@@ -218,7 +218,7 @@ impl Core {
     /// Whether a gang may find enough nodes at once if all leave that may be displaced.
     fn may_displace_its_way(&self, id: JobId, now: Now) -> bool {
         let Some(job) = self.jobs.get(&id).filter(|j| j.spec.whole()) else { return true };
-        let reach = Reach { kept: Kept::Claimed, suspending: false };
+        let reach = Kept::Claimed;
         let idle = self.capacity.idle(&job.spec.group, &job.spec.request(), reach);
         idle + self.displaceable(job, now) >= job.spec.nodes as usize
     }
@@ -337,7 +337,7 @@ impl Core {
         if !job.spec.whole() {
             return self.plan_room(job, &each, occupants, &avoid);
         }
-        let reach = Reach { kept: Kept::Claimed, suspending: false };
+        let reach = Kept::Claimed;
         let mut places = self.capacity.idle_places(&job.spec.group, &each, reach, &avoid);
         // Whether a head holds them already decides nothing.
         places.values_mut().for_each(|nodes| nodes.sort_unstable());

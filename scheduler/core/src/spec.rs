@@ -5,9 +5,9 @@ use crate::event::Refusal;
 use crate::fault_actions::{
     HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction, NODE_LOSS_ACTIONS, NodeLossAction,
 };
-use crate::features::{Container, Features, Pin};
 use crate::node::Node;
 use crate::policy::Policy;
+use crate::previous_release::{INVALID_PINS, UNKNOWN_ENTRYPOINT};
 use firefly_types::JobId;
 use firefly_types::text::is_invisible;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Most nodes of one job.
-pub(crate) const MOST_NODES: u32 = 16_384;
+pub const MOST_NODES: u32 = 16_384;
 /// Most ranks of one job on one node.
 pub(crate) const MOST_RANKS_PER_NODE: u32 = 1_024;
 /// Most ranks of one job: bounds the record that a job keeps.
@@ -33,6 +33,11 @@ pub(crate) const MOST_GPUS: u32 = 64;
 
 /// The size limit of a job's labels, which every listing includes.
 const MAX_LABEL_BYTES: usize = 16 << 10;
+const MAX_PORTS: usize = 16;
+const MAX_PINS: usize = 16;
+const MAX_PORT_NAME_BYTES: usize = 32;
+/// The size limit of a container's options and the code snapshot's path together.
+pub(crate) const MAX_CONTAINER_BYTES: usize = 16 << 10;
 
 /// The events for which a job can request a notification.
 pub const NOTIFY_EVENTS: [&str; 5] = ["start", "end", "fail", "requeue", "incident"];
@@ -80,7 +85,7 @@ pub struct Dependency {
     /// Of an array only this job of it, and not all, although it is the first.
     #[serde(default)]
     pub only: bool,
-    /// With [`After::End`]: only a failure will do. Not a third kind of `After`, which the release before could not read.
+    /// With [`After::End`]: only a failure will do.
     #[serde(default)]
     pub failure: bool,
     /// With [`After::End`]: its start is enough, and the dependent job starts this many milliseconds later.
@@ -258,9 +263,35 @@ pub struct JobSpec {
     /// The time after which idle GPUs are an incident. 0: the site's default.
     #[serde(skip_serializing_if = "is_default")]
     pub idle_gpus_timeout_ms: u64,
-    /// The credentials with which it was submitted. The daemon sets it; release 0.3.0 did not.
+    /// The credentials with which it was submitted. The daemon sets it.
     #[serde(skip_serializing_if = "is_default")]
     pub origin: Option<Origin>,
+}
+
+/// The container of a job. `Container` in `scheduler.proto` describes the fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Container {
+    pub image: String,
+    pub digest: String,
+    pub mounts: Vec<String>,
+    pub workdir: String,
+    pub keep_env: Vec<String>,
+    pub read_only: bool,
+    pub mount_home: bool,
+    pub name: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub entrypoint: bool,
+}
+
+/// A directory that a job reads from a snapshot. `Pin` in `scheduler.proto` describes the fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Pin {
+    pub path: String,
+    pub snapshot: String,
+    pub snapshot_id: u64,
+    pub inode: u64,
 }
 
 /// The credentials with which a job was submitted, which limit its own token.
@@ -275,7 +306,7 @@ pub struct Origin {
     pub jobs: Vec<JobId>,
 }
 
-/// Leaves unused options out of stored records, which earlier releases must be able to read.
+/// Leaves unused options out of stored records, to keep them small.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -318,13 +349,13 @@ impl JobSpec {
         !self.only_nodes.is_empty() || !self.without_nodes.is_empty() || !self.gpu_type.is_empty()
     }
 
-    /// Whether it may run on a node, by the names, the GPU type and the features that it needs.
+    /// Whether it may run on a node, by the names, the GPU type and its container.
     pub(crate) fn wants(&self, node: &Node) -> bool {
         let among = |names: &[String]| names.iter().any(|name| node.is_called(name));
         (self.only_nodes.is_empty() || among(&self.only_nodes))
             && !among(&self.without_nodes)
             && self.accepts_gpus_of(node)
-            && Features::of(self).missing_on(&node.record.info).is_none()
+            && (self.container.is_none() || node.record.info.can_run_images)
     }
 
     /// Whether a node has the requested type of GPU.
@@ -415,7 +446,7 @@ impl JobSpec {
             ));
         }
         self.validate_annotations()?;
-        crate::features::validate(self)?;
+        validate_environment(self)?;
         self.validate_policy()
     }
 
@@ -593,6 +624,58 @@ fn validate_fault_actions(spec: &JobSpec) -> Result<(), Refusal> {
     validate_fault_timeout("--idle-gpus-timeout", spec.idle_gpus_timeout_ms).map_err(Refusal::Invalid)?;
     if spec.on_hang == "restart" && spec.no_requeue {
         return Err(Refusal::Invalid("--on-hang restart conflicts with --no-requeue: remove one".into()));
+    }
+    Ok(())
+}
+
+/// Checks the pins, the container, the code snapshot, the ports and the idle timeout.
+fn validate_environment(spec: &JobSpec) -> Result<(), Refusal> {
+    let refuse = |what: String| Err(Refusal::Invalid(what));
+    let is_path = |path: &str| {
+        path.starts_with('/')
+            && !path.chars().any(is_invisible)
+            && !path.split('/').any(|name| matches!(name, "." | ".."))
+    };
+    let is_valid = |pin: &Pin| is_path(&pin.path) && (pin.snapshot.is_empty() || is_path(&pin.snapshot));
+    if spec.pins.len() > MAX_PINS || !spec.pins.iter().all(is_valid) {
+        return refuse(format!(
+            "{INVALID_PINS}: give at most {MAX_PINS} paths on fs3, without '.', '..' or control characters"
+        ));
+    }
+    let mut texts = vec![&spec.snapshot];
+    if let Some(container) = &spec.container {
+        if container.digest.is_empty() {
+            let effect = if container.entrypoint { UNKNOWN_ENTRYPOINT } else { "" };
+            return refuse(format!("the job's image has no digest{effect}: submit it with `ff run --image`"));
+        }
+        texts.extend([&container.image, &container.digest, &container.workdir, &container.name]);
+        texts.extend(container.mounts.iter().chain(&container.keep_env));
+    }
+    if texts.iter().map(|text| text.len() + 1).sum::<usize>() > MAX_CONTAINER_BYTES {
+        return refuse(format!("the container's options exceed the limit of {MAX_CONTAINER_BYTES} bytes"));
+    }
+    if let Some(text) = texts.iter().find(|text| text.chars().any(is_invisible)) {
+        return refuse(format!("{text:?} contains a control character: remove it"));
+    }
+    if spec.snapshot.starts_with('/') || spec.snapshot.contains("..") {
+        return refuse(format!(
+            "invalid code snapshot {:?}: take one with `ff run --snapshot`",
+            spec.snapshot
+        ));
+    }
+    let is_name = |name: &String| {
+        name.len() <= MAX_PORT_NAME_BYTES
+            && name.starts_with(|c: char| c.is_ascii_lowercase())
+            && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_')
+    };
+    if spec.ports.len() > MAX_PORTS || !spec.ports.iter().all(is_name) {
+        return refuse(format!(
+            "invalid ports: give at most {MAX_PORTS} names such as `jupyter`, each of at most {MAX_PORT_NAME_BYTES} \
+             lower-case letters, digits and underscores"
+        ));
+    }
+    if spec.idle_timeout_ms > 0 && (spec.largest() > 1 || spec.ranks_per_node > 1 || spec.max_restarts > 0) {
+        return refuse("an idle timeout requires a job with one rank and no --max-restarts".into());
     }
     Ok(())
 }

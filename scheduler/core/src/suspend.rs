@@ -74,14 +74,9 @@ impl Core {
         let Some(attempt) = attempt else {
             return out.refuse(Refusal::NotNow(format!("cannot suspend {label}: it is already stopping")));
         };
-        if !self.can_suspend(job, attempt) {
-            let who = if job.spec.suspendable {
-                "the agents on its nodes do not support suspension"
-            } else {
-                "it was not submitted as suspendable"
-            };
+        if !job.spec.suspendable {
             return out.refuse(Refusal::NotNow(format!(
-                "{label} cannot be suspended: {who}; use `ff job stop` to stop it"
+                "{label} cannot be suspended: it was not submitted as suspendable; use `ff job stop` to stop it"
             )));
         }
         if attempt.stage == Stage::Running {

@@ -48,7 +48,6 @@ impl Core {
                 job.requeue = true;
                 let suspend = job.attempt().and_then(|attempt| attempt.suspend.as_ref());
                 let reason = suspend.map(|suspend| format!("{}; {reason}", suspend.reason)).unwrap_or(reason);
-                // Not a cause of its own, which release 0.2.0 could not read.
                 self.begin_end(id, EndCause::Suspended, reason, now, out);
             }
             _ => {

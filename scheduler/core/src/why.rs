@@ -4,7 +4,7 @@
 //! of the queue, the block that keeps a queued job from starting, and the plan by which its nodes
 //! would come free.
 
-use crate::capacity::{Kept, Reach};
+use crate::capacity::Kept;
 use crate::event::Now;
 use crate::fit::Block;
 use crate::job::{Attempt, EndCause, Job, JobState, RankState};
@@ -569,7 +569,7 @@ impl Core {
         let ready: usize = self.capacity.in_service(group).map(|(_, nodes)| nodes).sum();
         let large: usize = self.capacity.large_enough(group, &each).values().sum();
         let free = if job.spec.whole() {
-            self.capacity.idle(group, &each, Reach { kept: Kept::Claimed, suspending: false })
+            self.capacity.idle(group, &each, Kept::Claimed)
         } else {
             self.capacity.with_room(group, &each)
         };
@@ -601,11 +601,8 @@ impl Core {
                     };
                     let not_for_it = match job.avoid.get(&id) {
                         _ if !job.spec.accepts_gpus_of(node) => "; it does not have the requested GPU type",
-                        _ if crate::features::Features::of(&job.spec)
-                            .missing_on(&node.record.info)
-                            .is_some() =>
-                        {
-                            "; its agent does not support the job's image, ports, pins or code snapshot"
+                        _ if job.spec.container.is_some() && !node.record.info.can_run_images => {
+                            "; its agent cannot run images"
                         }
                         _ if !job.spec.wants(node) => "; excluded by the job's node list",
                         _ if closing.contains(&id) => "; its maintenance begins before this job would end",

@@ -31,7 +31,7 @@ impl Bench {
 
     fn add_node(&mut self, id: u32, zone: &str) {
         let place = Place { zone: zone.into(), ..Place::default() };
-        let info = NodeInfo { slots: 4, cores: 4, gpus: 4, can_suspend: true, place, ..NodeInfo::default() };
+        let info = NodeInfo { slots: 4, cores: 4, gpus: 4, place, ..NodeInfo::default() };
         self.join(id, info, Vec::new());
     }
 

@@ -47,7 +47,7 @@ impl Images {
     }
 
     /// Names an image. If the store lacks it, `convert` supplies its file and its manifest first. What is new goes into
-    /// the directory of `private_to`, if that is given. `entrypoint` completes a manifest of release 0.3.0.
+    /// the directory of `private_to`, if that is given. `entrypoint` completes a manifest that lacks it.
     pub(crate) async fn add(
         &self,
         digest: &Digest,

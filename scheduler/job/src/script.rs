@@ -1,7 +1,7 @@
 //! A batch script in a job's command, and the private file from which it runs.
 //!
-//! The command has the form `INTERPRETER… -c TEXT [NAME] ARGUMENTS…`, which agents of release 0.2.0 run as it is.
-//! Newer agents run the text from a file, so that it is not visible in the process list and knows its own path.
+//! The command has the form `INTERPRETER… -c TEXT [NAME] ARGUMENTS…`.
+//! The agent runs the text from a file, so that it is not visible in the process list and knows its own path.
 
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -53,7 +53,7 @@ impl BatchCommand {
         (interpreter(&text) == command[..at]).then(|| Self { text, name, arguments: rest.collect() })
     }
 
-    /// The submitted file, if the script needs it in `$0`. Scripts for release 0.2.0 find their directory that way.
+    /// The submitted file, if the script needs it in `$0`. Scripts find their directory that way.
     /// A script that uses `BASH_SOURCE` may compare the two, so it gets the copy in both.
     fn original_name(&self) -> Option<&String> {
         let is_shell = ["sh", "bash", "dash", "ksh", "zsh"].contains(&program(&interpreter(&self.text)));

@@ -29,7 +29,7 @@ pub struct Manifest {
     pub env: BTreeMap<String, String>,
     /// The image's `WORKDIR`. May be empty.
     pub workdir: String,
-    /// The image's `ENTRYPOINT`. `None` if release 0.3.0 has imported the image.
+    /// The image's `ENTRYPOINT`. `None` if its import did not record it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub entrypoint: Option<Vec<String>>,
     /// The size of the squashfs file.
@@ -44,7 +44,7 @@ impl Manifest {
     pub fn entrypoint(&self, image: &str) -> Result<&[String], String> {
         self.entrypoint.as_deref().ok_or_else(|| {
             format!(
-                "the image {image} has no record of its entrypoint, because release 0.3.0 has imported it: run \
+                "the image {image} has no record of its entrypoint: run \
                  `ff image import` for it again"
             )
         })

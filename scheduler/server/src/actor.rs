@@ -17,9 +17,7 @@ use crate::usage::LiveUsage;
 use firefly_proto::scheduler as wire;
 use firefly_types::{AttemptEpoch, JobId};
 use firefly_types::{ClusterSecret, NodeId, clock};
-use scheduler_core::{
-    Answer, Core, Decision, Event, NodeInfo, Now, RankReport, Record, Reported, SpecStorage, Stage,
-};
+use scheduler_core::{Answer, Core, Decision, Event, NodeInfo, Now, RankReport, Record, Reported, Stage};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -61,7 +59,6 @@ pub(crate) struct View<'a> {
     pub(crate) unavailable: &'a Unavailable,
     pub(crate) refused_copies: &'a RefusedCopies,
     pub(crate) audit: &'a Audit,
-    pub(crate) spec_storage: SpecStorage,
     pub(crate) now: Now,
 }
 
@@ -407,7 +404,7 @@ impl Actor {
     fn take(&mut self, command: Command, more: bool, facts: &mut Vec<Fact>, effects: &mut Vec<Effect>) {
         match command {
             Command::Event(event, act, reply) => {
-                if let Err(refusal) = self.state.core.admit(&event, self.state.journal.spec_storage()) {
+                if let Err(refusal) = self.state.core.admit(&event) {
                     effects.push(Effect::Answer(reply, Answer::Refused(refusal)));
                 } else if let Some(answer) = self.step(event, facts, effects) {
                     if let Some(act) = act {
@@ -712,7 +709,6 @@ impl Actor {
             unavailable: &self.state.unavailable,
             refused_copies: &self.state.refused_copies,
             audit: &self.state.audit,
-            spec_storage: self.state.journal.spec_storage(),
             now: now(),
         }
     }

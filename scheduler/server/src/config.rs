@@ -8,8 +8,6 @@ use scheduler_core::Policy;
 use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 /// How to run a scheduler.
 #[derive(Clone, Debug)]
@@ -44,8 +42,6 @@ pub struct SchedulerConfig {
     pub files: Option<String>,
     /// What users learn about the cluster when they log in. The scheduler adds what it knows of fs3.
     pub cluster: Option<ClusterInfo>,
-    /// Set once the upgrade to 0.4.0 is finalised. From then on, the specification of an array is stored once.
-    pub shares_specs: Arc<AtomicBool>,
 }
 
 impl SchedulerConfig {
@@ -65,7 +61,6 @@ impl SchedulerConfig {
             health: None,
             files: None,
             cluster: None,
-            shares_specs: Arc::default(),
         }
     }
 }

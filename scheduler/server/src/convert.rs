@@ -516,14 +516,9 @@ pub(crate) fn info_from(hello: &wire::AgentHello) -> NodeInfo {
         gpu_type: name(&hello.gpu_type),
         group: name(&hello.group),
         place: Place { zone: name(&hello.zone), spine: name(&hello.spine), leaf: name(&hello.leaf) },
-        // Agents of the release before do not take part in the suspend handshake.
-        can_suspend: hello.can_suspend,
         can_run_images: hello.can_run_images,
-        has_entrypoints: hello.has_entrypoints,
-        has_pins: hello.has_pins,
         has_fencing: hello.has_fencing,
         has_check_requests: hello.has_check_requests,
-        has_sessions: hello.has_sessions,
         machine: hello.machine.clone(),
     }
 }
@@ -832,12 +827,10 @@ mod tests {
             zone: "east".into(),
             spine: "s1".into(),
             leaf: "l\n2".into(),
-            can_suspend: true,
             ..wire::AgentHello::default()
         };
         let info = info_from(&hello);
         let place = Place { zone: "east".into(), spine: "s1".into(), leaf: "l2".into() };
         assert_eq!((info.group.as_str(), &info.place, info.slots, info.gpus), ("a100", &place, 4, 8));
-        assert!(info.can_suspend && !info_from(&wire::AgentHello::default()).can_suspend);
     }
 }

@@ -97,7 +97,7 @@ impl Diagnoses {
         let (jobs, watched, slow_nodes, counts, corrected) = Default::default();
         let mut all =
             Self { jobs, watched, slow_nodes, counts, corrected, ticked_at: 0, stacks, sender, replies };
-        // After a rollback, release 0.3.0 ends attempts and removes jobs without touching these records.
+        // A recovery (`take_over`) ends attempts and removes jobs without touching these records.
         for (id, record) in stored {
             let Some(job) = core.job(id) else {
                 all.corrected.push(Task::Store(id, Record::default()));

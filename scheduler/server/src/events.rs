@@ -50,32 +50,28 @@ pub(crate) struct EventLog {
     writer: Option<JoinHandle<()>>,
     /// The earliest time for the next segment.
     next_turn: Nanos,
-    /// Whether a line may omit repeated specifications, which release 0.3.0 cannot read.
-    pub(crate) shares_specs: Arc<AtomicBool>,
 }
 
 impl EventLog {
     /// A log in `dir` of at most about `most_bytes`; 0: none is kept.
     pub(crate) fn open(dir: &Path, most_bytes: u64) -> io::Result<Self> {
         let due = Arc::new(AtomicBool::new(false));
-        let (next_turn, shares_specs) = Default::default();
+        let next_turn = Nanos::ZERO;
         if most_bytes == 0 {
-            return Ok(Self { lines: None, due, writer: None, next_turn, shares_specs });
+            return Ok(Self { lines: None, due, writer: None, next_turn });
         }
         fs::create_dir_all(dir)?;
         let mut writer = Writer::open(dir, most_bytes, due.clone())?;
         let (lines, inbox) = sync_channel(WAITING);
         let writer =
             std::thread::Builder::new().name("event-log".into()).spawn(move || writer.run(&inbox))?;
-        Ok(Self { lines: Some(lines), due, writer: Some(writer), next_turn, shares_specs })
+        Ok(Self { lines: Some(lines), due, writer: Some(writer), next_turn })
     }
 
     /// Begins a segment with this state.
     pub(crate) fn begin(&mut self, now: Now, policy: Policy, records: Vec<Record>) {
         let mut start = Start { version: LOG_VERSION, now, policy, records };
-        if self.shares_specs.load(Ordering::Relaxed) {
-            start.omit_repeated_specs();
-        }
+        start.omit_repeated_specs();
         if let Some(lines) = &self.lines {
             self.due.store(false, Ordering::Relaxed);
             if lines.try_send(Line::Start(Box::new(start))).is_err() {
@@ -100,9 +96,7 @@ impl EventLog {
     /// Keeps one step.
     pub(crate) fn entry(&self, now: Now, event: Event, decisions: &[Decision]) {
         let mut entry = Entry { now, event, decisions: decisions.to_vec() };
-        if self.shares_specs.load(Ordering::Relaxed) {
-            entry.omit_repeated_specs();
-        }
+        entry.omit_repeated_specs();
         if let Some(lines) = &self.lines
             && lines.try_send(Line::Entry(Box::new(entry))).is_err()
         {
@@ -365,16 +359,5 @@ mod tests {
         let none = tempfile::tempdir().unwrap();
         assert!(EventLog::open(none.path(), 0).unwrap().note(&Event::Tick).is_none());
         assert_eq!(fs::read_dir(none.path()).unwrap().count(), 0, "0 keeps none");
-    }
-
-    #[test]
-    fn release_0_3_0_reads_an_observation_as_a_tick() {
-        let observation = scheduler_core::Observation::Activity { step: 1 };
-        let (job, epoch) = (firefly_types::JobId(1), firefly_types::AttemptEpoch(1));
-        let (now, event) = (Now { mono: Nanos(1), unix_ms: 1 }, Event::Observed { job, epoch, observation });
-        let entry = Entry { now, event, decisions: Vec::new() };
-        let line = serde_json::to_string(&entry).unwrap();
-        assert!(line.contains(r#""event":"Tick""#), "{line}");
-        assert_eq!(serde_json::from_str::<Entry>(&line).unwrap(), entry);
     }
 }

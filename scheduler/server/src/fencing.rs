@@ -2,7 +2,7 @@
 
 use crate::actor::{Handle, View};
 use crate::auth::Keys;
-use firefly_types::{AttemptEpoch, ErrorKind, JobId, attempts};
+use firefly_types::{AttemptEpoch, JobId, attempts};
 use fs3_client::{ClientOptions, Fs3, FsError};
 use scheduler_core::{Event, Job};
 use std::collections::BTreeSet;
@@ -69,8 +69,6 @@ async fn fence(
         None => false,
         Some(fs) => match fs3_client::fencing::fence(&fs, attempt).await {
             Ok(()) => true,
-            // The metadata server has no fences.
-            Err(error) if error.kind() == ErrorKind::Unsupported => false,
             Err(error) => {
                 report_failure(&error).await;
                 return false;

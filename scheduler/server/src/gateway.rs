@@ -127,7 +127,7 @@ impl AgentGateway for Gateway {
         let (actor, logs, inputs) = (self.actor.clone(), self.logs.clone(), self.inputs.clone());
         let (agents, counts, traces) = (self.agents.clone(), self.counts.clone(), self.traces.clone());
         let stacks = self.stacks.clone();
-        stacks.attach(session.node, session.number, hello.has_stacks.then(|| orders.clone()));
+        stacks.attach(session.node, session.number, orders.clone());
         tokio::spawn(async move {
             let serve = Serve {
                 counts,

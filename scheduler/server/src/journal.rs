@@ -29,14 +29,14 @@ use self::shared_specs::{SharedRecord, SharedSpecs};
 use crate::auth::{Access, AuditEntry, Kind, Token};
 use crate::error::SchedulerError;
 use crate::goodput::{GoodputUpdate, StoredGoodput};
+use crate::migrate;
 use firefly_store::{Kv, StoreError, Txn};
 use firefly_types::JobId;
 use prost::Message;
-use scheduler_core::{Job, Record, SKIPPED, SharedSpec, SpecStorage};
+use scheduler_core::{Job, Record, SKIPPED, SharedSpec};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 const JOB: &[u8] = b"scheduler/v1/job/";
 const SPEC: &[u8] = b"scheduler/v1/spec/";
@@ -102,8 +102,6 @@ pub(crate) struct Journal {
     /// Parts that each key has now, so that a shorter record removes what it no longer covers.
     parts: HashMap<Vec<u8>, usize>,
     specs: SharedSpecs,
-    /// Whether the upgrade to 0.4.0 is finalised.
-    shares_specs: Arc<AtomicBool>,
 }
 
 /// The transaction that a commit is filling.
@@ -127,8 +125,8 @@ fn spec_key(id: u64) -> Vec<u8> {
 impl Journal {
     /// Opens the journal and reads everything in it.
     pub(crate) fn load(kv: Arc<dyn Kv>) -> Result<(Self, Loaded), SchedulerError> {
-        let (parts, specs, shares_specs) = Default::default();
-        let (mut journal, mut loaded) = (Self { kv, parts, specs, shares_specs }, Loaded::default());
+        let (parts, specs) = Default::default();
+        let (mut journal, mut loaded) = (Self { kv, parts, specs }, Loaded::default());
         // Specifications come before the jobs that refer to them.
         for prefix in [
             SPEC,
@@ -147,7 +145,7 @@ impl Journal {
         ] {
             let end = successor(prefix);
             let mut from = prefix.to_vec();
-            // One record at a time, because a journal of 0.3.0 is much larger than the state in it.
+            // One record at a time, so that equal specifications are shared before the next one is read.
             let (mut record, mut bytes) = (Vec::new(), Vec::new());
             loop {
                 // A new snapshot per page is sound: nobody else writes here.
@@ -167,6 +165,7 @@ impl Journal {
             }
             journal.decode(&record, &bytes, &mut loaded)?;
         }
+        migrate::jobs(&mut loaded.records, &loaded.tokens);
         Ok((journal, loaded))
     }
 
@@ -219,17 +218,6 @@ impl Journal {
             loaded.records.push(record);
         }
         Ok(())
-    }
-
-    /// Stores the specification of an array once, from the time when `flag` is set.
-    pub(crate) fn share_specs_when(&mut self, flag: Arc<AtomicBool>) {
-        // A journal that has one is past the upgrade, even if the manager cannot be reached.
-        flag.fetch_or(!self.specs.is_empty(), Ordering::Relaxed);
-        self.shares_specs = flag;
-    }
-
-    pub(crate) fn spec_storage(&self) -> SpecStorage {
-        if self.shares_specs.load(Ordering::Relaxed) { SpecStorage::Shared } else { SpecStorage::Copied }
     }
 
     /// Makes the facts durable, all or none. Later ones of one key replace earlier ones.
@@ -305,7 +293,7 @@ impl Journal {
 
     /// A job's record. If it refers to a new specification, this writes that first.
     async fn encode_job(&mut self, mut job: Box<Job>, batch: &mut Batch) -> Result<Vec<u8>, StoreError> {
-        if job.array.is_none() || self.spec_storage() == SpecStorage::Copied {
+        if job.array.is_none() {
             self.specs.unlink(job.id);
             return encode(&Record::Job(job));
         }
@@ -395,6 +383,7 @@ mod tests {
             nodes,
             ranks_per_node: 1,
             env: [("A".to_owned(), "\u{1}".repeat(60_000))].into(),
+            origin: Some(Default::default()),
             ..JobSpec::default()
         };
         let now = Now { mono: Nanos(1), unix_ms: 1 };
@@ -432,7 +421,7 @@ mod tests {
         // A record of several parts, then a short one in its place, then none.
         let mut large = core.records();
         if let Record::Job(job) = &mut large[0] {
-            job.reason = "r".repeat(3 * PART_BYTES);
+            job.key = "k".repeat(3 * PART_BYTES);
         }
         journal.commit(facts(large.clone())).await.unwrap();
         assert_eq!(Journal::load(kv.clone()).unwrap().1.records, durable(&large));
@@ -478,19 +467,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_array_that_no_transaction_can_hold_is_kept_whole() {
+    async fn jobs_that_no_transaction_can_hold_are_all_kept() {
         let kv: Arc<dyn Kv> = Arc::new(MemKv::new());
         let mut core = Core::new(Policy::default());
         let env = [("A".to_owned(), "x".repeat(20_000))].into();
-        let spec = JobSpec {
-            command: vec!["x".into()],
-            nodes: 1,
-            ranks_per_node: 1,
-            array: 500,
-            env,
-            ..JobSpec::default()
-        };
-        core.step(Event::Submit { spec, key: String::new() }, Now { mono: Nanos(1), unix_ms: 1 });
+        let spec =
+            JobSpec { command: vec!["x".into()], nodes: 1, ranks_per_node: 1, env, ..JobSpec::default() };
+        for _ in 0..500 {
+            core.step(
+                Event::Submit { spec: spec.clone(), key: String::new() },
+                Now { mono: Nanos(1), unix_ms: 1 },
+            );
+        }
         let (mut journal, _) = Journal::load(kv.clone()).unwrap();
         journal.commit(facts(core.records())).await.unwrap();
         assert_eq!(Journal::load(kv).unwrap().1.records.len(), 500);

@@ -44,6 +44,7 @@ mod listing;
 mod logs;
 mod machines;
 mod metrics;
+mod migrate;
 mod notify;
 mod page;
 mod pins;

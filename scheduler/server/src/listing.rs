@@ -30,7 +30,7 @@ struct Listing {
     caller: Caller,
 }
 
-/// The requested page, or all pages together for a client that does not know pages.
+/// The requested page, or all pages together if the request names none.
 pub(crate) async fn list(
     actor: &Handle,
     mut request: wire::ListJobsRequest,
@@ -56,7 +56,7 @@ pub(crate) async fn list(
         if bytes > MAX_REPLY_BYTES {
             let message = format!(
                 "cannot list the jobs: the reply would exceed the fixed limit of {} MiB; select a user or jobs, or \
-                 upgrade `ff` to 0.4.0",
+                 request pages with `page_start`",
                 MAX_REPLY_BYTES >> 20
             );
             return Err(status(ErrorKind::TooLarge, message));

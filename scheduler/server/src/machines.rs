@@ -54,7 +54,7 @@ mod tests {
         let (id, known) = (NodeId(1), info(&original, "10.0.0.1"));
         assert_eq!(judge(id, &NodeInfo::default(), &known).as_ref(), Ok(&original));
         assert_eq!(judge(id, &known, &info(&original, "10.0.0.9")).as_ref(), Ok(&original));
-        assert_eq!(judge(id, &known, &NodeInfo::default()).as_ref(), Ok(&original), "an older agent");
+        assert_eq!(judge(id, &known, &NodeInfo::default()).as_ref(), Ok(&original), "an unknown machine");
         let problem = judge(id, &known, &info(&copy, "10.0.0.1")).unwrap_err();
         assert!(problem.starts_with("gpu2 at 10.0.0.1 is refused as node n1"), "{problem}");
         assert_eq!(judge(id, &known, &info(&copy.take_over(1), "10.0.0.2")).unwrap().host, "gpu2");

@@ -82,11 +82,9 @@ pub async fn serve_on(
         Arc::new(JobLogs::open(config.data_dir.join("logs"), config.log_bytes_per_job).map_err(folder)?);
     let backups = firefly_group::backups(&store, &config.secret);
     let opened = tokio::task::spawn_blocking(move || Journal::load(store));
-    let (mut journal, loaded) = opened.await.map_err(|e| SchedulerError::Damaged(e.to_string()))??;
-    journal.share_specs_when(config.shares_specs.clone());
+    let (journal, loaded) = opened.await.map_err(|e| SchedulerError::Damaged(e.to_string()))??;
     let mut events =
         EventLog::open(&config.data_dir.join("events"), config.event_log_bytes).map_err(folder)?;
-    events.shares_specs = config.shares_specs.clone();
     let now = actor::now();
     events.begin(now, config.policy.clone(), loaded.records.clone());
     let core = Core::restore(config.policy.clone(), loaded.records, now);

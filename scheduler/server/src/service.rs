@@ -237,7 +237,7 @@ impl Scheduler for Service {
         let caller = Caller::of(&request)?;
         let Submission { spec, warnings, .. } = self.submission(request.into_inner(), &caller).await?;
         let check = move |view: View<'_>| {
-            let admitted = view.core.admit_submission(&spec, view.spec_storage);
+            let admitted = view.core.admit_submission(&spec);
             let checked = admitted.and_then(|()| view.core.check_submission(&spec, view.now));
             checked.map_err(|refusal| convert::status(refusal.kind(), refusal.to_string()))?;
             let mut reply = wire::SubmitReply { warnings, ..Default::default() };

@@ -28,8 +28,7 @@ type Orders = mpsc::Sender<Result<wire::AgentOrder, Status>>;
 /// The connection of one node.
 struct Link {
     session: u64,
-    /// `None` if the agent is too old.
-    orders: Option<Orders>,
+    orders: Orders,
     waiters: HashMap<u64, oneshot::Sender<wire::RankStacks>>,
 }
 
@@ -48,7 +47,7 @@ impl Stacks {
         Self(Arc::new(Shared { links: Mutex::default(), next_number: 1.into(), dir }))
     }
 
-    pub(crate) fn attach(&self, node: NodeId, session: u64, orders: Option<Orders>) {
+    pub(crate) fn attach(&self, node: NodeId, session: u64, orders: Orders) {
         let mut links = lock(&self.0.links);
         // Two registrations of a node can overtake each other.
         if links.get(&node).is_none_or(|link| link.session < session) {
@@ -128,7 +127,7 @@ impl Stacks {
     ) -> Result<oneshot::Receiver<wire::RankStacks>, &'static str> {
         let mut links = lock(&self.0.links);
         let link = links.get_mut(&node).ok_or("its agent is not connected; check `ff node ls`")?;
-        let orders = link.orders.as_ref().ok_or("its agent cannot read stacks; upgrade it to 0.4.0")?;
+        let orders = &link.orders;
         // A full queue would make the actor disconnect the node.
         let has_capacity = orders.capacity() > orders.max_capacity() / 2;
         let message = wire::AgentOrder { order: Some(wire::agent_order::Order::Stacks(order)) };
@@ -211,8 +210,7 @@ mod tests {
     async fn every_rank_gets_a_reply_and_only_from_its_own_node() {
         let stacks = Stacks::new(PathBuf::new());
         let (orders, mut agent) = mpsc::channel(16);
-        stacks.attach(NodeId(1), 1, Some(orders));
-        stacks.attach(NodeId(2), 2, None);
+        stacks.attach(NodeId(1), 1, orders);
         let ranks = [(0, 1), (1, 1), (2, 2), (3, 3)].map(|(rank, node)| (rank, NodeId(node)));
         let mut replies = stacks.collect(JobId(5), 1, ranks.into(), false);
         for _ in 0..2 {
@@ -231,7 +229,7 @@ mod tests {
             errors[reply.rank as usize] = reply.error;
         }
         assert!(errors[0].is_empty() && errors[1].contains("did not respond"), "{errors:?}");
-        assert!(errors[2].contains("upgrade") && errors[3].contains("not connected"), "{errors:?}");
+        assert!(errors[2..].iter().all(|error| error.contains("not connected")), "{errors:?}");
     }
 
     #[tokio::test]

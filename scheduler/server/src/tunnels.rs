@@ -120,9 +120,6 @@ fn locate(
     let slot = attempt.ranks.get(request.rank as usize).ok_or_else(|| {
         refuse(ErrorKind::InvalidArgument, &format!("it has ranks 0 to {}", attempt.ranks.len() - 1))
     })?;
-    if !core.node(slot.node).is_some_and(|node| node.record.info.has_sessions) {
-        return Err(refuse(ErrorKind::Unsupported, &format!("upgrade the agent of {} to 0.3.0", slot.node)));
-    }
     let order = wire::OpenTunnel { job_id: id.0, epoch: attempt.epoch.0, rank: request.rank, tunnel: 0 };
     let detail = format!("rank {}: {}", request.rank, request.purpose);
     Ok((slot.node, order, AuditEntry { owner: job.spec.user.clone(), ..caller.act("enter", &label, detail) }))

@@ -46,13 +46,9 @@ impl Machine {
             gpu_type: String::new(),
             group: self.group.clone(),
             place: Place { zone: self.zone.clone(), spine: self.spine.clone(), leaf: self.leaf.clone() },
-            can_suspend: true,
             can_run_images: true,
-            has_entrypoints: true,
-            has_pins: true,
             has_fencing: false,
             has_check_requests: false,
-            has_sessions: true,
             tmp_bytes: 0,
             machine: String::new(),
         }

@@ -214,7 +214,7 @@ srun --container-mounts=tmpfs:/fast:size=1m+noexec,umount:/tmp,umount:$PWD sh -c
     let native = "LANG=en_US.UTF-8 LC_ALL=C ff run --image train -e LC_ALL -- sh -c 'echo $LANG $LC_ALL'";
     assert_eq!(run(native).ok(), "C\n");
 
-    // The record as release 0.3.0 has written it.
+    // A record without the entrypoint.
     run(r#"sed -i 's/"entrypoint":[^]]*],//' .firefly/images/*.json"#).ok();
     run("ff run --image train --entrypoint true").fails(1, "`ff image import` for it again");
     cluster.ff(&["image", "import", &oci, "train"]).ok();

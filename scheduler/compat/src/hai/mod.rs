@@ -102,8 +102,8 @@ impl HaiJob {
         Ok(spec)
     }
 
-    /// The file's image, unless no images can be found in the cluster. Release 0.2.0 ran such jobs on the host, and
-    /// sites without images rely on that.
+    /// The file's image, unless no images can be found in the cluster. HAI job files usually name one, so a site
+    /// without images runs them on the host.
     async fn imported_image(&mut self, context: &Context) -> Option<String> {
         let image = self.request.image.take()?;
         let cause = match Box::pin(scheduler_files::has_images(context)).await {

@@ -73,7 +73,7 @@ pub(super) fn exported(export: &str) -> Result<HashMap<String, String>> {
     Ok(env)
 }
 
-/// The variables that a batch script does not get. Release 0.2.0 set them all, so a script that mentions one keeps it.
+/// The variables that a batch script does not get. A script that mentions one needs it, and keeps it.
 pub(super) fn unset_in_script(text: &str, has_task_count: bool) -> Vec<&'static str> {
     // Lightning takes either as proof that its processes have been started for it.
     let mut names = vec!["LOCAL_RANK"];

@@ -120,7 +120,6 @@ impl JobRow {
     }
 
     pub(super) fn state(&self) -> &'static str {
-        let limit = u128::from(self.spec.time_limit_ms);
         match self.job.state() {
             JobState::Pending | JobState::Held | JobState::Unspecified => "PD",
             // Clients take CONFIGURING for a final state.
@@ -131,8 +130,6 @@ impl JobRow {
             JobState::Failed if self.job.failure == "out-of-memory" => "OOM",
             JobState::Failed if self.job.failure == "node-failure" => "NF",
             JobState::Failed if self.job.failure == "time-limit" => "TO",
-            // Schedulers of release 0.2.0 name no cause.
-            JobState::Failed if limit > 0 && ran(&self.job).as_millis() >= limit => "TO",
             JobState::Failed => "F",
             JobState::Stopped => "CA",
         }

@@ -8,7 +8,7 @@ pub(super) const MPI_TYPE: &str = "SLURM_MPI_TYPE";
 /// The output of `--mpi=list`, in Slurm's form.
 pub(super) const LIST: &str = "MPI plugin types are...\n\tnone\n\tpmix";
 
-/// Slurm's other types. Many scripts pass them to programs that do not use MPI, and release 0.3.0 accepted them.
+/// Slurm's other types. Many scripts pass them to programs that do not use MPI.
 const IGNORED_TYPES: [&str; 3] = ["pmi2", "openmpi", "cray_shasta"];
 
 /// Refuses an unknown type, and warns of one that has no effect.

@@ -16,22 +16,18 @@ pub(crate) struct Footprint {
     pub(crate) jobs: u64,
     /// Consecutive jobs of an array count an equal specification once.
     pub(crate) bytes: u64,
-    /// Each job counts its specification, as in the journal format of 0.3.0.
-    pub(crate) unshared_bytes: u64,
 }
 
 impl Footprint {
     /// The size of a job. `previous` is the job with the id before it.
     pub(super) fn of(job: &Job, previous: Option<&Job>) -> Self {
         let is_shared = previous.is_some_and(|p| p.array_or_id() == job.array_or_id() && p.spec == job.spec);
-        let (own, spec) = (own_bytes(&job.spec), job.spec.bytes());
-        Self { jobs: 1, bytes: own + if is_shared { 0 } else { spec }, unshared_bytes: own + spec }
+        Self { jobs: 1, bytes: own_bytes(&job.spec) + if is_shared { 0 } else { job.spec.bytes() } }
     }
 
     /// The size of a new job or array.
     pub(crate) fn of_submission(spec: &JobSpec, jobs: u64) -> Self {
-        let (own, spec) = (own_bytes(spec), bytes_of(spec));
-        Self { jobs, bytes: own * jobs + spec, unshared_bytes: (own + spec) * jobs }
+        Self { jobs, bytes: own_bytes(spec) * jobs + bytes_of(spec) }
     }
 }
 
@@ -43,11 +39,7 @@ impl Add for Footprint {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self {
-            jobs: self.jobs + other.jobs,
-            bytes: self.bytes + other.bytes,
-            unshared_bytes: self.unshared_bytes + other.unshared_bytes,
-        }
+        Self { jobs: self.jobs + other.jobs, bytes: self.bytes + other.bytes }
     }
 }
 
@@ -55,10 +47,6 @@ impl Sub for Footprint {
     type Output = Self;
 
     fn sub(self, other: Self) -> Self {
-        Self {
-            jobs: self.jobs.saturating_sub(other.jobs),
-            bytes: self.bytes.saturating_sub(other.bytes),
-            unshared_bytes: self.unshared_bytes.saturating_sub(other.unshared_bytes),
-        }
+        Self { jobs: self.jobs.saturating_sub(other.jobs), bytes: self.bytes.saturating_sub(other.bytes) }
     }
 }

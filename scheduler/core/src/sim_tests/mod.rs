@@ -155,7 +155,6 @@ fn every_planted_bug_is_found() {
         Planted::CrossZoneUncounted,
         Planted::GangSharesNodes,
         Planted::PreemptsInVain,
-        Planted::SuspendsUnable,
         Planted::HeldJobStarts,
         Planted::DependencyIgnored,
         Planted::AutoCordonUncapped,

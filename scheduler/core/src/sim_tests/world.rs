@@ -118,8 +118,6 @@ const NODE_WITHOUT_RUNTIME: NodeId = NodeId(2);
 #[derive(Default)]
 struct SimNode {
     linked: bool,
-    /// Broken agents come up without the suspend handshake.
-    can_suspend: bool,
     ranks: BTreeMap<RankKey, SimRank>,
     inbox: VecDeque<Order>,
     outbox: VecDeque<RankReport>,
@@ -131,10 +129,6 @@ struct SimNode {
 pub(super) type Seen = BTreeMap<&'static str, u64>;
 
 pub(super) struct World {
-    /// Whether jobs with images need the entrypoint. Only that is then missing on [`NODE_WITHOUT_RUNTIME`].
-    uses_entrypoints: bool,
-    /// Whether jobs have pins instead of images. [`NODE_WITHOUT_RUNTIME`] lacks those too.
-    uses_pins: bool,
     /// fs3 and its mounts, in the runs that have them.
     storage: Option<storage::Storage>,
     rng: ChaCha8Rng,
@@ -168,21 +162,13 @@ impl World {
         let policy = policy(seed);
         let mut core = Core::new(policy.clone());
         core.planted = planted;
-        // A third of the worlds cannot suspend anywhere, a third not everywhere.
-        let can = |n: u32| match seed % 3 {
-            0 => true,
-            1 => n < NODES,
-            _ => seed % 2 == 1,
-        };
-        let nodes = (1..=NODES).map(|n| (NodeId(n), SimNode { can_suspend: can(n), ..SimNode::default() }));
+        let nodes = (1..=NODES).map(|n| (NodeId(n), SimNode::default()));
         Self {
             rng: ChaCha8Rng::seed_from_u64(seed),
             observer: ChaCha8Rng::seed_from_u64(!seed),
             core,
             policy,
             variant: seed,
-            uses_entrypoints: seed % 2 == 1,
-            uses_pins: seed % 4 == 2,
             storage: matches!(seed % 7, 2 | 4).then(|| storage::Storage::new(seed)),
             planted,
             disk: BTreeMap::new(),
@@ -338,13 +324,9 @@ impl World {
                 if self.ever_exited.contains(&key) && self.ever_started.contains(&key) {
                     return Err(format!("{key} is ordered again after its end"));
                 }
-                let needs_feature = self
-                    .on_disk(key.job)
-                    .is_some_and(|job| job.spec.container.is_some() || !job.spec.pins.is_empty());
-                if needs_feature && node == NODE_WITHOUT_RUNTIME {
-                    return Err(format!(
-                        "{key} needs an image or a pin, but is placed on a node that cannot run it"
-                    ));
+                let has_image = self.on_disk(key.job).is_some_and(|job| job.spec.container.is_some());
+                if has_image && node == NODE_WITHOUT_RUNTIME {
+                    return Err(format!("{key} needs an image, but is placed on a node that cannot run it"));
                 }
                 self.books.prepared(key)?;
                 self.sized(key)?;
@@ -357,12 +339,7 @@ impl World {
                     return Err(format!("{key} is started while {stage:?} is durable"));
                 }
             }
-            Order::Suspend { .. } => {
-                if !self.nodes.get(&node).is_some_and(|n| n.can_suspend) {
-                    return Err(format!("{node} cannot suspend and is asked to suspend {key}"));
-                }
-            }
-            Order::Stop { .. } | Order::Forget { .. } => {}
+            Order::Suspend { .. } | Order::Stop { .. } | Order::Forget { .. } => {}
         }
         let node = self.nodes.get_mut(&node).ok_or("an order to nobody")?;
         if node.linked {
@@ -438,10 +415,7 @@ impl World {
             memory_bytes: 1 << 30,
             gpus: GPUS,
             place: Place { zone: place(id.0 / 4), spine: String::new(), leaf: place(id.0 / 2) },
-            can_suspend: node.can_suspend,
-            can_run_images: id != NODE_WITHOUT_RUNTIME || self.uses_entrypoints,
-            has_entrypoints: id != NODE_WITHOUT_RUNTIME,
-            has_pins: id != NODE_WITHOUT_RUNTIME,
+            can_run_images: id != NODE_WITHOUT_RUNTIME,
             has_fencing: self.storage.is_some() && id != storage::NODE_WITHOUT_FENCING,
             has_check_requests: self.storage.is_some(),
             ..NodeInfo::default()
@@ -888,12 +862,8 @@ impl World {
             ..JobSpec::default()
         };
         if spec.max_restarts == 1 && spec.priority % 2 == 1 && nodes < NODES {
-            let (digest, entrypoint) = ("sha256:0".into(), self.uses_entrypoints);
-            let container = crate::Container { digest, entrypoint, ..Default::default() };
-            match self.uses_pins {
-                true => spec.pins.push(crate::Pin { path: "/data".into(), ..Default::default() }),
-                false => spec.container = Some(Box::new(container)),
-            }
+            spec.container =
+                Some(Box::new(crate::Container { digest: "sha256:0".into(), ..Default::default() }));
         }
         if self.rng.random_ratio(1, 6)
             && let Some(job) = self.pick_job()

@@ -149,7 +149,7 @@ impl Ledger {
         }
     }
 
-    /// Adds an attempt that began and ended without this ledger, such as under release 0.3.0.
+    /// Adds an attempt that began and ended without this ledger.
     pub fn skip_attempt(&mut self, epoch: u32, end: AttemptEnd) {
         self.epoch = epoch;
         self.has_uncertain_steps |= self.history.has_steps() && end.run_ms > 0;

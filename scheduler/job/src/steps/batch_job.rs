@@ -50,6 +50,6 @@ impl BatchJob {
         {
             return Ok(steps);
         }
-        Err(io::Error::other("the job did not list its steps: it has ended, or was started by release 0.2.0"))
+        Err(io::Error::other("the job did not list its steps: it has ended"))
     }
 }

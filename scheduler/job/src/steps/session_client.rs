@@ -167,8 +167,7 @@ async fn run(
     }
 }
 
-/// The words of a step's command that runs `command` in a container. Hosts of release 0.2.0 fail to run them, instead
-/// of running the command on the host.
+/// The words of a step's command that runs `command` in a container.
 pub fn in_container(container: &Container, command: Vec<String>) -> Vec<String> {
     [CONTAINER.to_owned(), serde_json::to_string(container).unwrap_or_default()]
         .into_iter()

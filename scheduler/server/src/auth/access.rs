@@ -16,7 +16,7 @@ struct Revocation {
     is_restored: bool,
 }
 
-/// The stored record. The default is that of a cluster from before 0.5.0.
+/// The stored record. A cluster without one has Unix authentication turned off.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Access {
     pub(super) unix_auth: bool,

@@ -49,7 +49,7 @@ impl Caller {
         !self.only_own() || owner == self.user
     }
 
-    /// Whether it is the owner of the jobs of `owner`. Clients of release 0.1.0 have the secret and name no user.
+    /// Whether it is the owner of the jobs of `owner`. With the cluster secret, a caller or a job may name no user.
     pub(crate) fn owns(&self, owner: &str) -> bool {
         owner == self.user || (self.token.is_none() && (self.user.is_empty() || owner.is_empty()))
     }
@@ -89,7 +89,7 @@ impl Caller {
             return scope.origin(token, core);
         }
         let id = |token: &Token| if token.kind == Kind::Person { token.id } else { token.opened_by };
-        // A Unix account has no stored token, and 0.4.0 would take an unknown ID for a revoked one.
+        // A Unix account has no stored token, and an unknown ID counts as a revoked one.
         Origin {
             token: self.token.as_deref().map(id).filter(|id| *id != UNIX_ID).unwrap_or(0),
             jobs: Vec::new(),

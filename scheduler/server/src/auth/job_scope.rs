@@ -1,6 +1,6 @@
 //! The limits of a job token: the jobs that it reaches, and the user token that keeps it valid. This module does no I/O.
 
-use super::tokens::{Kind, Refused, Token, Tokens};
+use super::tokens::{Kind, Refused, Tokens};
 use firefly_types::{ErrorKind, JobId};
 use scheduler_core::{Core, Job, Origin};
 
@@ -14,24 +14,20 @@ pub(crate) struct JobScope {
     /// The first job of its array, or the job itself.
     array: JobId,
     submitted_unix_ms: u64,
-    /// As in [`Origin::token`]. `None` for a job that release 0.3.0 has stored.
-    token: Option<u32>,
+    /// As in [`Origin::token`].
+    token: u32,
 }
 
 impl JobScope {
     pub(crate) fn of(job: &Job) -> Self {
-        let token = job.spec.origin.as_ref().map(|origin| origin.token);
+        let token = job.spec.origin.as_ref().map_or(0, |origin| origin.token);
         Self { job: job.id, array: job.array_or_id(), submitted_unix_ms: job.submitted_unix_ms, token }
     }
 
     /// Whether the token may change, enter or read the output of one of its owner's jobs.
     pub(crate) fn reaches(&self, job: &Job) -> bool {
         job.array_or_id() == self.array
-            || match &job.spec.origin {
-                Some(origin) => origin.jobs.contains(&self.job),
-                // Release 0.3.0 did not record submitters, and a workflow must keep its jobs across the upgrade.
-                None => self.token.is_none(),
-            }
+            || job.spec.origin.as_ref().is_some_and(|origin| origin.jobs.contains(&self.job))
     }
 
     /// The origin of a job that this job submits. `token` is the result of [`JobScope::user_token`].
@@ -50,21 +46,15 @@ impl JobScope {
         if tokens.access.was_revoked_since(owner, self.submitted_unix_ms) {
             return Err(refused("the job's owner was revoked; ask an administrator"));
         }
-        let own: Vec<&Token> =
-            tokens.tokens().filter(|t| t.kind == Kind::Person && t.user == owner).map(|t| &**t).collect();
-        let was_used = |token: &&&Token| match self.token {
-            Some(id) => token.id == id,
-            None => token.made_unix_ms <= self.submitted_unix_ms && token.is_alive(self.submitted_unix_ms),
-        };
-        let used: Vec<_> = own.iter().filter(was_used).collect();
-        if self.token.map_or(used.is_empty(), |id| id == 0) {
+        if self.token == 0 {
             return Ok(0);
         }
+        let own = || tokens.tokens().filter(|token| token.kind == Kind::Person && token.user == owner);
         // A revoked token may have been stolen, so its jobs never regain access. An expired one can be renewed.
-        let Some(first) = used.iter().find(|token| token.revoked_unix_ms == 0) else {
+        if !own().any(|token| token.id == self.token && token.revoked_unix_ms == 0) {
             return Err(refused("the user token that submitted the job was revoked; submit the job again"));
-        };
-        let current = own.iter().find(|token| token.id >= first.id && token.is_alive(unix_ms));
+        }
+        let current = own().find(|token| token.id >= self.token && token.is_alive(unix_ms));
         current.map(|token| token.id).ok_or_else(|| {
             refused("the user token that submitted the job has expired; renew it with `ff token renew`")
         })
@@ -81,7 +71,8 @@ mod tests {
 
     const NOW: Now = Now { mono: Nanos(1), unix_ms: 10 };
 
-    fn submit(core: &mut Core, origin: Option<Origin>, array: u32) {
+    fn submit(core: &mut Core, origin: Origin, array: u32) {
+        let origin = Some(origin);
         let command = vec!["x".into()];
         let spec = JobSpec { command, nodes: 1, ranks_per_node: 1, array, origin, ..JobSpec::default() };
         core.step(Event::Submit { spec, key: String::new() }, NOW);
@@ -92,22 +83,18 @@ mod tests {
     }
 
     fn submit_from(core: &mut Core, job: u64) {
-        submit(core, Some(scope(core, job).origin(0, core)), 0);
+        submit(core, scope(core, job).origin(0, core), 0);
     }
 
     #[test]
     fn a_token_reaches_its_array_and_its_descendants() {
         let mut core = Core::new(Policy::default());
-        submit(&mut core, Some(Origin::default()), 2);
+        submit(&mut core, Origin::default(), 2);
         submit_from(&mut core, 1);
         submit_from(&mut core, 3);
         core.step(Event::Stop { job: JobId(3), reason: String::new() }, NOW);
         submit_from(&mut core, 4);
-        submit(&mut core, Some(Origin::default()), 0);
-        // Jobs 7 and 8 are from release 0.3.0.
-        submit(&mut core, None, 0);
-        submit(&mut core, None, 0);
-        submit_from(&mut core, 8);
+        submit(&mut core, Origin::default(), 0);
         assert_eq!(core.job(JobId(5)).unwrap().spec.origin.as_ref().unwrap().jobs, [JobId(4), JobId(1)]);
 
         let stored = serde_json::to_string(&core.records()).unwrap();
@@ -119,8 +106,6 @@ mod tests {
         assert_eq!(reached(2), [1, 2]);
         assert_eq!(reached(4), [4, 5]);
         assert_eq!(reached(6), [6]);
-        assert_eq!(reached(8), [7, 8, 9]);
-        assert_eq!(reached(9), [9]);
     }
 
     #[test]
@@ -146,18 +131,12 @@ mod tests {
         create(&mut tokens, "ann", 0, 1_000);
         create(&mut tokens, "ann", 0, 100);
         create(&mut tokens, "bob", 0, 1_000);
-        assert_eq!(access(&tokens, "ann", Some(2), 99), Ok(2));
-        assert!(access(&tokens, "ann", Some(2), 100).unwrap_err().contains("expired"));
+        assert_eq!(access(&tokens, "ann", 2, 99), Ok(2));
+        assert!(access(&tokens, "ann", 2, 100).unwrap_err().contains("expired"));
         create(&mut tokens, "ann", 150, 300);
-        assert_eq!(access(&tokens, "ann", Some(2), 200), Ok(4));
+        assert_eq!(access(&tokens, "ann", 2, 200), Ok(4));
         tokens.step(TokenRequest::Revoke(1), 200).unwrap();
-        assert!(access(&tokens, "ann", Some(1), 200).unwrap_err().contains("revoked"));
-        assert_eq!(access(&tokens, "ann", Some(0), 5_000), Ok(0));
-
-        // A job of release 0.3.0 rests on any token that its owner had at the time.
-        assert_eq!(access(&tokens, "bob", None, 200), Ok(3));
-        tokens.step(TokenRequest::Revoke(3), 200).unwrap();
-        assert!(access(&tokens, "bob", None, 200).is_err());
-        assert_eq!(access(&tokens, "root", None, 200), Ok(0));
+        assert!(access(&tokens, "ann", 1, 200).unwrap_err().contains("revoked"));
+        assert_eq!(access(&tokens, "ann", 0, 5_000), Ok(0));
     }
 }

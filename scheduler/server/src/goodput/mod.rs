@@ -69,7 +69,7 @@ pub(crate) struct Goodput {
 }
 
 impl Goodput {
-    /// Also catches up with what release 0.3.0 did after a rollback, because it ignores these records.
+    /// Also catches up with a recovery (`take_over`), which ends attempts without touching these records.
     pub(crate) fn restore(stored: StoredGoodput, core: &Core) -> Self {
         let key = |it: &ArchivedGoodput| (it.day, it.user.clone(), it.group.clone());
         let mut goodput = Self {

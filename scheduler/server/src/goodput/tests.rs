@@ -16,7 +16,7 @@ struct Bench {
     kv: Arc<dyn Kv>,
     journal: Journal,
     core: Core,
-    /// `None` stands for release 0.3.0.
+    /// `None` changes jobs without their goodput, as a recovery does.
     goodput: Option<Goodput>,
     now: Now,
     writes: usize,
@@ -158,7 +158,7 @@ async fn goodput_survives_a_restart_and_the_removal_of_its_job() {
 }
 
 #[tokio::test]
-async fn the_time_under_an_older_release_is_unknown_and_counts_once() {
+async fn the_time_without_a_ledger_is_unknown_and_counts_once() {
     for is_removed in [false, true] {
         let mut bench = Bench::new().await;
         bench.submit().await;

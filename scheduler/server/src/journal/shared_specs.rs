@@ -5,7 +5,7 @@ use scheduler_core::{Job, SharedSpec};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap};
 
-/// The record of a job whose specification is stored separately. Release 0.3.0 refuses to read it.
+/// The record of a job whose specification is stored separately.
 #[derive(Serialize, Deserialize)]
 pub(super) enum SharedRecord {
     ArrayJob { spec: u64, job: Box<Job> },
@@ -28,10 +28,6 @@ pub(super) struct SharedSpecs {
 }
 
 impl SharedSpecs {
-    pub(super) fn is_empty(&self) -> bool {
-        self.stored.is_empty()
-    }
-
     /// Adds a specification that is stored under `id`.
     pub(super) fn insert(&mut self, id: u64, spec: SharedSpec) {
         self.next_id = self.next_id.max(id + 1);

@@ -18,15 +18,15 @@ fn array(jobs: u32) -> Event {
         ranks_per_node: 1,
         array: jobs,
         hold: true,
+        origin: Some(Default::default()),
         env,
         ..JobSpec::default()
     };
     Event::Submit { spec, key: String::new() }
 }
 
-fn open(kv: &Arc<dyn Kv>, is_finalised: bool) -> (Journal, Vec<Record>) {
-    let (mut journal, loaded) = Journal::load(kv.clone()).unwrap();
-    journal.share_specs_when(Arc::new(is_finalised.into()));
+fn open(kv: &Arc<dyn Kv>) -> (Journal, Vec<Record>) {
+    let (journal, loaded) = Journal::load(kv.clone()).unwrap();
     (journal, loaded.records)
 }
 
@@ -54,13 +54,18 @@ fn rename(ids: std::ops::RangeInclusive<u64>, name: &str) -> Event {
 }
 
 #[tokio::test]
-async fn an_array_is_stored_once_but_only_after_the_upgrade() {
+async fn an_array_is_stored_once_even_if_its_jobs_were_stored_with_copies() {
     let kv: Arc<dyn Kv> = Arc::new(MemKv::new());
-    let (mut core, (mut journal, _)) = (Core::new(Policy::default()), open(&kv, false));
-    apply(&mut core, &mut journal, array(5)).await;
+    let (mut core, (mut journal, _)) = (Core::new(Policy::default()), open(&kv));
+    core.step(array(5), NOW);
+    let mut batch = Batch { txn: kv.begin(), bytes: 0 };
+    for (id, record) in (1_u64..).zip(core.records()) {
+        journal.put([JOB, &id.to_be_bytes()].concat(), &encode(&record).unwrap(), &mut batch).await.unwrap();
+    }
+    batch.txn.commit().await.unwrap();
     assert!(stored_copies(&kv) == 5 && stored(&kv).iter().all(|(_, value)| value.starts_with(b"{\"Job\":")));
 
-    let (mut journal, records) = open(&kv, true);
+    let (mut journal, records) = open(&kv);
     let address = |record: &Record| if let Record::Job(job) = record { job.spec.address() } else { 0 };
     assert!(records.iter().all(|record| address(record) == address(&records[0])), "shared on load");
     let mut core = Core::restore(Policy::default(), records, NOW);
@@ -69,11 +74,10 @@ async fn an_array_is_stored_once_but_only_after_the_upgrade() {
     {
         apply(&mut core, &mut journal, event).await;
         assert_eq!(stored_copies(&kv), copies);
-        assert_eq!(json(&open(&kv, true).1), json(&core.records()));
+        assert_eq!(json(&open(&kv).1), json(&core.records()));
     }
 
-    let (mut journal, _) = open(&kv, false);
-    assert_eq!(journal.spec_storage(), SpecStorage::Shared, "the journal itself proves the upgrade");
+    let (mut journal, _) = open(&kv);
     for (ids, copies) in [(1..=4, 2), (5..=8, 0)] {
         journal.commit(ids.map(|id| Fact::Core(Record::RemoveJob(JobId(id)))).collect()).await.unwrap();
         assert_eq!(stored_copies(&kv), copies);
@@ -99,10 +103,12 @@ async fn golden_bytes_of_a_shared_specification() {
     put(job_key, JOB_RECORD).await.unwrap();
     let damage = Journal::load(kv.clone()).err().unwrap().to_string();
     assert!(damage.contains("its specification is missing"), "{damage}");
-    put(b"scheduler/v1/spec/\0\0\0\0\0\0\0\x07\0\0", r#"{"name":"sweep","array":1}"#).await.unwrap();
+    put(b"scheduler/v1/spec/\0\0\0\0\0\0\0\x07\0\0", r#"{"name":"sweep","array":1,"origin":{}}"#)
+        .await
+        .unwrap();
     // A crash between two transactions has left this one without jobs.
     put(b"scheduler/v1/spec/\0\0\0\0\0\0\0\x08\0\0", "{}").await.unwrap();
-    let (mut journal, records) = open(&kv, true);
+    let (mut journal, records) = open(&kv);
     assert!(matches!(&records[..], [Record::Job(job)] if job.spec.name == "sweep"));
     journal.commit(records.into_iter().map(Fact::Core).collect()).await.unwrap();
     let stored = stored(&kv);
@@ -152,5 +158,5 @@ async fn the_record_of_the_largest_job_fits_into_a_transaction() {
     assert!(core.job(JobId(1)).unwrap().state.is_final());
     // The other half is for earlier attempts, and for the node lists of a large cluster.
     assert!(json(&core.records()).len() < firefly_store::MAX_TXN_BYTES / 2);
-    open(&kv, true).0.commit(core.records().into_iter().map(Fact::Core).collect()).await.unwrap();
+    open(&kv).0.commit(core.records().into_iter().map(Fact::Core).collect()).await.unwrap();
 }

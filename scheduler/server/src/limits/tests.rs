@@ -10,7 +10,6 @@ use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_types::ClusterSecret;
 use prost::Message;
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
@@ -142,7 +141,6 @@ impl Scheduler {
         let mut config =
             SchedulerConfig::new("127.0.0.1:0".parse().unwrap(), dir.path().into(), secret.clone());
         (config.policy, config.event_log_bytes) = (policy, 0);
-        config.shares_specs.store(true, Ordering::Relaxed);
         let running = serve(config, stop.clone()).await.unwrap();
         let client = Link::open(&running.addr.to_string(), &secret).unwrap().scheduler();
         Self { client, running, stop, dir }
@@ -273,9 +271,9 @@ async fn a_listing_is_complete_across_pages_and_repeats_no_specification() {
     let merged = list_jobs(&mut s.client, merged, |_| true).await.unwrap();
     let indices: Vec<_> = merged.into_iter().map(|job| (job.job_id, job.merged_indices)).collect();
     assert_eq!(indices, [(array, (1..1_100).collect()), (last, vec![1])]);
-    // Clients of 0.3.0 get everything at once, if they could receive it.
+    // A request without a page gets everything at once, if the reply fits.
     assert_eq!(ids(s.client.list_jobs(summary).await.unwrap().into_inner().jobs), expected);
-    assert!(s.client.list_jobs(brief).await.unwrap_err().message().contains("upgrade `ff`"));
+    assert!(s.client.list_jobs(brief).await.unwrap_err().message().contains("`page_start`"));
 
     // Jobs of a large array that never started get no log files.
     s.client.stop_job(wire::StopJobRequest { job: array.to_string(), reason: String::new() }).await.unwrap();

@@ -97,8 +97,8 @@ fn host(parts: &Parts) -> String {
     named.or(parts.uri.authority().map(|it| it.as_str())).unwrap_or_default().to_owned()
 }
 
-/// The text whose hash is stored for a session token. The suffix invalidates the session cookies of
-/// release 0.2.0, which browsers keep sending to other ports.
+/// The text whose hash is stored for a session token. The suffix is part of the stored format, and makes only a
+/// token from the header valid, because browsers send cookies to other ports too.
 fn stored_form(session_token: &str) -> String {
     format!("{session_token}.header")
 }

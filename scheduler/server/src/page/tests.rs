@@ -541,7 +541,6 @@ async fn fill(bench: &Bench, nodes: u32, jobs: u32) {
             group: if id % 5 == 0 { "h100" } else { "a100" }.into(),
             zone: if id % 2 == 0 { "east" } else { "west" }.into(),
             leaf: format!("l{:03}", id / 128),
-            can_suspend: true,
             ..Default::default()
         };
         let session = Session { node: NodeId(id), number: id.into(), close: CancellationToken::new() };
