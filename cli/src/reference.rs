@@ -24,7 +24,7 @@ const TABLES: &[(&str, &str, &str)] = &[
     ("[scheduler.policy.groups.NAME]", POLICY, "GroupPolicy"),
     ("[scheduler.policy.teams.NAME]", POLICY, "Team"),
     ("[[scheduler.policy.demotions]]", POLICY, "Demotion"),
-    ("[[scheduler.policy.quotas]]", "scheduler/core/src/quota.rs", "Quota"),
+    ("[[scheduler.policy.quotas]]", POLICY, "Quota"),
     ("[manager.member], [meta.member], [scheduler.member]", "control/group/src/group.rs", "MemberSettings"),
     ("[agent]", SERVE, "AgentSection"),
     ("[agent.limits]", AGENT, "JobLimits"),

@@ -32,7 +32,6 @@ MAX_CYCLE_MODULES = {
     "net/tls": 2,
     "reduce": 17,
     "scheduler/client": 2,
-    "scheduler/core": 29,
     "scheduler/server": 9,
     "scheduler/sim": 2,
     "sim": 9,
@@ -64,7 +63,6 @@ MAX_CYCLE_FILES = {
     "reduce": 24,
     "scheduler/client": 2,
     "scheduler/compat": 17,
-    "scheduler/core": 32,
     "scheduler/server": 16,
     "scheduler/sim": 2,
     "sim": 11,
@@ -202,6 +200,15 @@ def test_import_cycles_match_their_limits() -> None:
         files = largest_file_cycle(ROOT / crate)
         errors += limit_errors(f"cycle of files in {crate}", files, MAX_CYCLE_FILES.get(crate, 0))
     assert errors == []
+
+
+def test_the_schedulers_core_has_state_then_decisions_then_event_handling() -> None:
+    crate = ROOT / "scheduler/core"
+    graph = {module: set(imports) for module, imports in rust_source.import_graph(rust_source.modules(crate)).items()}
+    decisions = {file.stem for file in files_with_impl(crate, "Core")} - {"state"}
+    assert {"machine", "pass"} <= decisions
+    assert rust_source.reachable(graph, "state") & decisions == set()
+    assert [module for module, imports in graph.items() if "machine" in imports] == []
 
 
 def test_top_level_directories_form_no_cycle() -> None:

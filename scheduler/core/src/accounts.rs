@@ -4,53 +4,12 @@
 //! its user, group and day in the same transaction, so that nothing is counted twice or lost.
 
 use crate::amount::Usage;
-use crate::event::{AccountRecord, Now};
+use crate::days::Days;
+use crate::event::AccountRecord;
 use crate::job::Job;
-use crate::machine::Core;
+use crate::state::{AccountKey, Core};
+use crate::time::Now;
 use firefly_types::JobId;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-
-const DAY_MS: u64 = 86_400_000;
-
-/// What was held on each day. Days are counted from 1970, in UTC.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Days(BTreeMap<u32, Usage>);
-
-impl Days {
-    /// Charges for something that was held from one time to another, in milliseconds since 1970;
-    /// `used` says what so many milliseconds of it are.
-    pub(crate) fn charge(&mut self, mut from: u64, until: u64, used: impl Fn(u64) -> Usage) {
-        while from < until {
-            let day = from / DAY_MS;
-            let end = until.min((day + 1) * DAY_MS);
-            self.0.entry(u32::try_from(day).unwrap_or(u32::MAX)).or_default().add(&used(end - from));
-            from = end;
-        }
-    }
-
-    /// By day.
-    pub fn iter(&self) -> impl Iterator<Item = (u32, Usage)> {
-        self.0.iter().map(|(day, used)| (*day, *used))
-    }
-
-    /// All days together.
-    pub fn total(&self) -> Usage {
-        self.0.values().fold(Usage::default(), |mut sum, used| {
-            sum.add(used);
-            sum
-        })
-    }
-}
-
-/// Whose account, and of which day.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct AccountKey {
-    pub(crate) day: u32,
-    pub(crate) user: String,
-    pub(crate) group: String,
-}
 
 /// One line of the accounts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,6 +81,7 @@ impl Core {
 mod tests {
     use super::*;
     use crate::policy::Policy;
+    use crate::time::DAY_MS;
     use crate::unit_tests::{Bench, exit, spec};
     use crate::{Amount, JobSpec};
     use std::time::Duration;

@@ -3,10 +3,11 @@
 //! The daemon checks them before it passes an event to [`Core::step`]. They protect its memory and its journal, so they
 //! do not apply to replays and simulations.
 
-use crate::event::{Event, Refusal};
+use crate::event::Event;
 use crate::jobs::Footprint;
-use crate::machine::Core;
+use crate::refusal::Refusal;
 use crate::spec::JobSpec;
+use crate::state::Core;
 use firefly_types::{ByteSize, JobId};
 
 impl Core {

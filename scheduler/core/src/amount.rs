@@ -4,6 +4,9 @@ use crate::text::counted;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
+/// Most accelerators of one node: their set is one word.
+pub(crate) const MOST_GPUS: u32 = 64;
+
 /// An amount of each thing that a node has. The order compares accelerators first: the index of
 /// free capacity walks from the scarcest fit upward.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -2,10 +2,10 @@
 //! Each member is a job with its own id, and the array is identified by the id of its first member.
 //! `j12` is the whole array, and `j12[3]` is the member with index 3.
 
-use crate::event::Refusal;
 use crate::job::Job;
-use crate::machine::Core;
+use crate::refusal::Refusal;
 use crate::spec::{Dependency, JobSpec, MOST_ARRAY};
+use crate::state::Core;
 use firefly_types::JobId;
 use std::collections::BTreeSet;
 use std::fmt;

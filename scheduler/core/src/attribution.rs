@@ -1,8 +1,8 @@
 //! The one decision of whose fault a rank's exit was. `restart.rs` maps the cause to its consequence.
 
-use crate::event::Now;
 use crate::job::{DETAIL_BYTES, EndCause, Exit, Stage};
-use crate::machine::{Core, Out, planted, reached};
+use crate::state::{Core, Out, planted, reached};
+use crate::time::Now;
 use firefly_types::{JobId, NodeId};
 use std::time::Duration;
 

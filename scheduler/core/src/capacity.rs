@@ -5,7 +5,6 @@
 
 use crate::amount::Amount;
 use crate::node::{Node, Place};
-use crate::pack::Idle;
 use firefly_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -73,6 +72,9 @@ impl Ord for Site {
         self.number.cmp(&other.number)
     }
 }
+
+/// Idle nodes by place.
+pub(crate) type Idle<'a> = BTreeMap<&'a Site, Vec<NodeId>>;
 
 /// Where a node in service stands.
 #[derive(Clone, Debug, PartialEq, Eq)]

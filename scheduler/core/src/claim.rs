@@ -14,31 +14,22 @@
 
 use crate::amount::Amount;
 use crate::capacity::Kept;
-use crate::event::Now;
 use crate::job::Opportunistic;
-use crate::machine::{Core, Out, reached};
 use crate::node::Node;
+use crate::pass_state::Claim;
 use crate::policy::Backfill;
 use crate::preempt::Grip;
 use crate::queue::{ClassId, ShapeId};
 use crate::quota::Owner;
+use crate::state::{Core, Out, reached};
+use crate::time::Now;
 use crate::timers::Timer;
-use firefly_types::{JobId, Nanos, NodeId};
+use firefly_types::{JobId, NodeId};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Time after which a shape that nobody can give way to is looked at again.
 const LOOKS_AGAIN: Duration = Duration::from_secs(60);
-
-/// Nodes that others are leaving for a job behind the head.
-#[derive(Clone, Debug)]
-pub(crate) struct Claim {
-    pub(crate) group: String,
-    /// In the order of its ranks.
-    pub(crate) nodes: Vec<NodeId>,
-    /// Whoever was asked has left by then, or something is wrong with its nodes.
-    until: Nanos,
-}
 
 impl Core {
     /// Whether a job behind the head of a group may ask others to give way now.

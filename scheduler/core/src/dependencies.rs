@@ -3,10 +3,11 @@
 //! `Job::waits_for` holds the undecided dependencies. A decision is final: requeuing a finished job does not make the
 //! jobs that it released wait again.
 
-use crate::event::{Now, Refusal};
 use crate::job::{Job, JobState};
-use crate::machine::{Core, Out, reached};
+use crate::refusal::Refusal;
 use crate::spec::{After, Dependency, JobSpec};
+use crate::state::{Core, Out, reached};
+use crate::time::Now;
 use firefly_types::JobId;
 use std::collections::BTreeMap;
 

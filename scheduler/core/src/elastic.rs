@@ -18,14 +18,12 @@
 //!   would be a pure loss if another job then claimed the nodes.
 //! * The job's time limit leaves enough time to recover that cost.
 
-use crate::capacity::Kept;
-use crate::event::Now;
+use crate::capacity::{Idle, Kept};
 use crate::fit::Span;
 use crate::job::{Attempt, Job, Stage};
-use crate::machine::{Core, Out, planted, reached};
-use crate::pack::Idle;
 use crate::quota::{Held, Owner};
-use crate::suspend::HOUR_MS;
+use crate::state::{Core, Out, planted, reached};
+use crate::time::{HOUR_MS, Now};
 use crate::timers::Timer;
 use firefly_types::{AttemptEpoch, JobId, Nanos, NodeId};
 use std::collections::BTreeMap;

@@ -2,59 +2,17 @@
 
 use crate::amount::Usage;
 use crate::fault_actions::Observation;
-use crate::faults::{Fault, Maintenance};
-use crate::job::{Exit, Job};
+use crate::job::{EndCause, Exit, Job};
 use crate::job_update::JobUpdate;
 use crate::node::{NodeInfo, NodeRecord};
 use crate::policy::Policy;
+use crate::rank_key::RankKey;
+use crate::refusal::Refusal;
 use crate::spec::JobSpec;
-use firefly_types::{AttemptEpoch, ErrorKind, JobId, Nanos, NodeId, Rank};
+use firefly_types::{AttemptEpoch, JobId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
-
-/// The time of an event, on two clocks: leases and delays use the monotonic one, what people read
-/// the wall clock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Now {
-    /// Monotonic; counts suspend.
-    #[serde(with = "nanos")]
-    pub mono: Nanos,
-    /// Milliseconds since 1970.
-    pub unix_ms: u64,
-}
-
-/// `Nanos` is a point on some process's clock and has no general encoding; an event log belongs to
-/// one process.
-mod nanos {
-    use firefly_types::Nanos;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(n: &Nanos, s: S) -> Result<S::Ok, S::Error> {
-        s.serialize_u64(n.0)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Nanos, D::Error> {
-        u64::deserialize(d).map(Nanos)
-    }
-}
-
-/// Names one process of one attempt.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct RankKey {
-    /// Job.
-    pub job: JobId,
-    /// Attempt.
-    pub epoch: AttemptEpoch,
-    /// Process.
-    pub rank: Rank,
-}
-
-impl std::fmt::Display for RankKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}/{}", self.job, self.epoch, self.rank)
-    }
-}
 
 /// What a node says about one rank.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -354,96 +312,42 @@ pub enum Answer {
     Refused(Refusal),
 }
 
-/// Why a request is refused.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum Refusal {
-    /// The request makes no sense on any cluster.
-    #[error("{0}")]
-    Invalid(String),
-    /// No such job.
-    #[error("no job {0}: `ff job ls --all` lists them")]
-    NoJob(JobId),
-    /// No such node.
-    #[error("no node {0}: `ff node ls` lists them")]
-    NoNode(NodeId),
-    /// No such pool of nodes.
-    #[error("no group {group:?}: {}", known_groups(known))]
-    NoGroup {
-        /// What was asked.
-        group: String,
-        /// What there is.
-        known: String,
-    },
-    /// More than the site has, even when all of it is there.
-    #[error(
-        "the job requests {wanted} nodes, but the cluster has only {nodes}{}: request fewer, \
-         or declare nodes that will join later in the policy (groups.NAME.nodes)",
-        of_group(group)
-    )]
-    TooLarge {
-        /// What was asked.
-        wanted: u32,
-        /// Of which nodes.
-        group: String,
-        /// How many there are.
-        nodes: usize,
-    },
-    /// Too few nodes are as large as the job wants them, even when they are idle.
-    #[error(
-        "{0}; if larger nodes will join later, declare the group's size in the policy \
-         (groups.NAME.nodes)"
-    )]
-    NoSuchNode(String),
-    /// The quota can never be enough.
-    #[error(
-        "the job requests {wanted}, but the quota of {owner} is {most}: request less, or ask \
-         for a higher quota (only suspendable jobs may exceed a quota, if the policy allows \
-         borrowing)"
-    )]
-    BeyondQuota {
-        /// What was asked.
-        wanted: String,
-        /// Whose quota.
-        owner: String,
-        /// How much it is.
-        most: String,
-    },
-    /// What was asked is impossible in the job's present state.
-    #[error("{0}")]
-    NotNow(String),
-    /// No such window.
-    #[error("no maintenance window {0}")]
-    NoMaintenance(u32),
-    /// A limit on one user's jobs.
-    #[error("{0}")]
-    OverLimit(String),
+/// What a check of a node found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Fault {
+    /// An accelerator.
+    Gpu,
+    /// A link or an adapter.
+    Network,
+    /// A mount or a disk.
+    Storage,
+    /// Anything else of the machine.
+    Host,
 }
 
-/// Nodes that have not said of which group they are have none.
-fn of_group(group: &str) -> String {
-    if group.is_empty() { String::new() } else { format!(" in group {group:?}") }
-}
-
-fn known_groups(known: &str) -> String {
-    match known {
-        "none" => "this cluster has no node groups; submit without a group (`-p` in Slurm commands)".into(),
-        _ => format!("the groups are {known}"),
-    }
-}
-
-impl Refusal {
-    /// For programs.
-    pub fn kind(&self) -> ErrorKind {
+impl Fault {
+    /// What it means for an attempt on the node.
+    pub fn cause(self) -> EndCause {
         match self {
-            Refusal::Invalid(_)
-            | Refusal::TooLarge { .. }
-            | Refusal::NoSuchNode(_)
-            | Refusal::BeyondQuota { .. } => ErrorKind::InvalidArgument,
-            Refusal::NotNow(_) => ErrorKind::Unsupported,
-            Refusal::OverLimit(_) => ErrorKind::QuotaExceeded,
-            Refusal::NoJob(_) | Refusal::NoNode(_) | Refusal::NoGroup { .. } | Refusal::NoMaintenance(_) => {
-                ErrorKind::NotFound
-            }
+            Fault::Gpu => EndCause::GpuFault,
+            Fault::Network => EndCause::NetworkFault,
+            Fault::Storage => EndCause::StorageFault,
+            Fault::Host => EndCause::HostFault,
         }
     }
+}
+
+/// Nodes set aside for a time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Maintenance {
+    /// Names the window.
+    pub id: u32,
+    /// Which nodes.
+    pub nodes: BTreeSet<NodeId>,
+    /// Milliseconds since 1970.
+    pub from_unix_ms: u64,
+    /// Milliseconds since 1970.
+    pub until_unix_ms: u64,
+    pub reason: String,
 }

@@ -59,3 +59,13 @@ pub struct RepeatedFailure {
     pub step: u64,
     pub attempts: u32,
 }
+
+/// 0 stands for the default. Agents report only every few seconds, so a fraction of a second is a wrong unit.
+pub(crate) fn validate_fault_timeout(option: &str, ms: u64) -> Result<(), String> {
+    match ms {
+        0 | 1_000..=2_592_000_000 => Ok(()),
+        _ => Err(format!(
+            "{option} is out of range: choose from 1 second to 30 days, or omit it for the default"
+        )),
+    }
+}

@@ -1,60 +1,21 @@
 //! Faults of nodes and what follows: whom to blame, whom to keep away, when to stop trusting the
 //! alarm; maintenance; the breakers of loops.
 
-use crate::event::{Answer, Now, Record, Refusal};
+use crate::event::{Answer, Fault, Maintenance, Record};
 use crate::fault_actions::{HangAction, Observation};
 use crate::job::{EndCause, Job, RankState, Stage};
-use crate::machine::{Core, Out, planted, reached};
 use crate::node::Node;
+use crate::refusal::Refusal;
+use crate::state::{Core, Out, planted, reached};
 use crate::text::duration;
+use crate::time::Now;
 use crate::timers::Timer;
 use firefly_types::{AttemptEpoch, JobId, NodeId};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Activity is sampled every few seconds, so the next sample gets this much time beyond the progress timeout.
 pub(crate) const MAX_SAMPLE_DELAY: Duration = Duration::from_secs(10);
-
-/// What a check of a node found.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Fault {
-    /// An accelerator.
-    Gpu,
-    /// A link or an adapter.
-    Network,
-    /// A mount or a disk.
-    Storage,
-    /// Anything else of the machine.
-    Host,
-}
-
-impl Fault {
-    /// What it means for an attempt on the node.
-    pub fn cause(self) -> EndCause {
-        match self {
-            Fault::Gpu => EndCause::GpuFault,
-            Fault::Network => EndCause::NetworkFault,
-            Fault::Storage => EndCause::StorageFault,
-            Fault::Host => EndCause::HostFault,
-        }
-    }
-}
-
-/// Nodes set aside for a time.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Maintenance {
-    /// Names the window.
-    pub id: u32,
-    /// Which nodes.
-    pub nodes: BTreeSet<NodeId>,
-    /// Milliseconds since 1970.
-    pub from_unix_ms: u64,
-    /// Milliseconds since 1970.
-    pub until_unix_ms: u64,
-    pub reason: String,
-}
 
 impl Core {
     pub(crate) fn cordon(&mut self, id: NodeId, cordon: bool, reason: String, now: Now, out: &mut Out) {

@@ -1,16 +1,14 @@
 //! Whether a job may start, and where: its owner's and its array's limits, its span, its nodes.
 
 use crate::amount::Amount;
-use crate::capacity::Kept;
-use crate::event::Now;
+use crate::capacity::{Idle, Kept};
 use crate::job::Job;
-use crate::machine::{Core, planted};
 use crate::pack;
+use crate::pass_state::Reservation;
 use crate::policy::{Backfill, Packing};
-use crate::quota::{Held, Owner};
-use crate::requests::least_held;
-use crate::reserve::Reservation;
-use crate::seats::held_by_seat;
+use crate::quota::{Held, Owner, held_by_seat, least_held};
+use crate::state::{Core, planted};
+use crate::time::Now;
 use firefly_types::{JobId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -292,8 +290,8 @@ impl Core {
     }
 }
 
-fn by_zone<'a>(places: &pack::Idle<'a>) -> BTreeMap<&'a str, pack::Idle<'a>> {
-    let mut zones: BTreeMap<&str, pack::Idle<'a>> = BTreeMap::new();
+fn by_zone<'a>(places: &Idle<'a>) -> BTreeMap<&'a str, Idle<'a>> {
+    let mut zones: BTreeMap<&str, Idle<'a>> = BTreeMap::new();
     for (place, nodes) in places {
         zones.entry(&place.zone).or_default().insert(*place, nodes.clone());
     }

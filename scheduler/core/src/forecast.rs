@@ -5,12 +5,12 @@
 //! ignores future submissions, and preemption by any job but the first.
 
 use crate::amount::Amount;
-use crate::event::Now;
-use crate::job::{Job, Stage, millis};
-use crate::machine::Core;
+use crate::job::{Job, Stage};
 use crate::node::Node;
 use crate::policy::Backfill;
 use crate::spec::JobSpec;
+use crate::state::Core;
+use crate::time::{Now, millis};
 use firefly_types::{JobId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

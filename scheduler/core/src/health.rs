@@ -1,10 +1,12 @@
 //! Node health checks. A critical result cordons the node until the same check passes or an
 //! operator uncordons it. Passing checks never lift a manual cordon.
 
-use crate::event::{Answer, Now, Refusal};
+use crate::event::Answer;
 use crate::job::Opportunistic;
-use crate::machine::{Core, Out, reached};
 use crate::node::Node;
+use crate::refusal::Refusal;
+use crate::state::{Core, Out, reached};
+use crate::time::Now;
 use firefly_types::NodeId;
 use std::collections::BTreeSet;
 

@@ -2,9 +2,9 @@
 
 use crate::amount::Amount;
 use crate::job::{Job, JobState, RankState, Stage};
-use crate::machine::{Core, is_busy};
 use crate::node::Census;
 use crate::quota::{Ledger, Owner};
+use crate::state::{Core, is_busy};
 use firefly_types::{JobId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 

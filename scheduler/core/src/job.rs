@@ -1,11 +1,13 @@
 //! Jobs, their attempts and the ranks of those.
 
-use crate::accounts::Days;
 use crate::amount::Amount;
-use crate::event::{Now, RankKey};
+use crate::days::Days;
 use crate::fault_actions::RepeatedFailure;
-use crate::jobs::SharedSpec;
+use crate::rank_key::RankKey;
+use crate::shared_spec::SharedSpec;
+use crate::signal::signal_name;
 use crate::spec::{Dependency, is_default};
+use crate::time::{Now, millis};
 use firefly_types::{AttemptEpoch, JobId, Nanos, NodeId, Rank};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -581,49 +583,6 @@ impl fmt::Display for Exit {
         }
         if self.detail.is_empty() { Ok(()) } else { write!(f, ": {}", self.detail) }
     }
-}
-
-/// Whole milliseconds of a duration.
-pub(crate) fn millis(time: std::time::Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Name of a Linux signal.
-pub fn signal_name(signal: i32) -> &'static str {
-    const NAMES: [&str; 31] = [
-        "SIGHUP",
-        "SIGINT",
-        "SIGQUIT",
-        "SIGILL",
-        "SIGTRAP",
-        "SIGABRT",
-        "SIGBUS",
-        "SIGFPE",
-        "SIGKILL",
-        "SIGUSR1",
-        "SIGSEGV",
-        "SIGUSR2",
-        "SIGPIPE",
-        "SIGALRM",
-        "SIGTERM",
-        "SIGSTKFLT",
-        "SIGCHLD",
-        "SIGCONT",
-        "SIGSTOP",
-        "SIGTSTP",
-        "SIGTTIN",
-        "SIGTTOU",
-        "SIGURG",
-        "SIGXCPU",
-        "SIGXFSZ",
-        "SIGVTALRM",
-        "SIGPROF",
-        "SIGWINCH",
-        "SIGIO",
-        "SIGPWR",
-        "SIGSYS",
-    ];
-    usize::try_from(signal - 1).ok().and_then(|i| NAMES.get(i)).unwrap_or(&"unknown")
 }
 
 impl Job {

@@ -7,14 +7,14 @@
 //! needs of them is therefore kept side by side as well, see [`Holder`].
 
 mod footprint;
-mod shared_spec;
 
 pub(crate) use footprint::Footprint;
-pub use shared_spec::SharedSpec;
 
 use crate::baseline::Lateness;
-use crate::job::{Attempt, Job, Stage, millis};
+use crate::job::{Attempt, Job, Stage};
+use crate::shared_spec::SharedSpec;
 use crate::spec::JobSpec;
+use crate::time::millis;
 use firefly_types::{JobId, Nanos};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -26,6 +26,18 @@
 //!
 //! Every attempt has exactly one end cause ([`EndCause`]); a table says what follows from it.
 //!
+//! # Layers
+//!
+//! A module imports only from its own layer and those above it in this table, and never in a cycle.
+//!
+//! | layer | modules |
+//! | --- | --- |
+//! | values | `policy`, `spec`, `job`, `node`, `event` and their parts |
+//! | indexes and estimates | `jobs`, `queue`, `capacity`, `quota`, `users`, `baseline`, `run_times`, `finished`, `pass_state` |
+//! | state | `state`, which defines [`Core`] |
+//! | decisions | the modules that add methods to [`Core`] |
+//! | event handling | `machine`, which defines [`Core::step`] |
+//!
 //! # Who decides what
 //!
 //! | module | question |
@@ -33,7 +45,7 @@
 //! | `array` | what is wanted of, and waits for, many jobs as one |
 //! | `order` | who goes first: rules that a site names and orders |
 //! | `fair`, `users` | who has had how much lately |
-//! | `baseline` | how long each would wait if all went by age |
+//! | `baseline`, `due` | how long each would wait if all went by age, and who has waited longer |
 //! | `quota` | who may hold how much |
 //! | `capacity`, `pack` | what is free, and which of it to take |
 //! | `pass` | who starts now, entitled or filling |
@@ -140,12 +152,15 @@ mod attribution;
 mod baseline;
 mod capacity;
 mod claim;
+mod days;
 mod dependencies;
+mod due;
 mod elastic;
 mod event;
 mod fair;
 mod fault_actions;
 mod faults;
+mod finished;
 mod fit;
 mod forecast;
 mod gpu_type;
@@ -162,6 +177,7 @@ mod order;
 mod overview;
 mod pack;
 mod pass;
+mod pass_state;
 mod policy;
 mod preempt;
 mod presence;
@@ -169,18 +185,26 @@ mod preset;
 mod previous_release;
 mod queue;
 mod quota;
+mod rank_key;
+mod refusal;
 mod replay;
 mod report;
 mod requests;
 mod reserve;
 mod restart;
 mod retention;
+mod rules;
 mod run_times;
 mod seats;
+mod shared_spec;
+mod signal;
 mod spec;
 mod start;
+mod state;
 mod suspend;
 mod text;
+mod time;
+mod time_slices;
 mod timers;
 mod update;
 mod users;
@@ -213,38 +237,38 @@ mod unit_tests;
 #[cfg(test)]
 mod why_tests;
 
-pub use accounts::{Charge, Days};
+pub use accounts::Charge;
 pub use amount::{Amount, Usage};
 pub use array::Numbers;
+pub use days::Days;
 pub use event::{
-    AccountRecord, Answer, Decision, Event, Now, Order, RankKey, RankReport, Record, Refusal, Reported,
+    AccountRecord, Answer, Decision, Event, Fault, Maintenance, Order, RankReport, Record, Reported,
 };
 pub use fault_actions::{
     HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction, NODE_LOSS_ACTIONS, NodeLossAction,
     Observation, RepeatedFailure,
 };
-pub use faults::{Fault, Maintenance};
 pub use forecast::ExpectedStart;
 pub use health::REQUESTED_CHECKS;
 pub use job::{
     Attempt, EndCause, Exit, Job, JobState, Opportunistic, RankSlot, RankState, Seat, Stage, Suspend,
-    signal_name,
 };
 pub use job_update::JobUpdate;
-pub use jobs::SharedSpec;
-pub use machine::Core;
 pub use node::{Node, NodeInfo, NodeRecord, NodeState, Place};
-pub use order::OrderBy;
 pub use overview::{Pool, Share};
-pub use policy::{Backfill, Demotion, GroupPolicy, Packing, Policy, Team};
-pub use preempt::Displace;
-pub use preset::Preset;
-pub use quota::Quota;
+pub use policy::{Backfill, Demotion, GroupPolicy, Packing, Policy, Quota, Team};
+pub use rank_key::RankKey;
+pub use refusal::Refusal;
 pub use replay::{Difference, Entry, LOG_VERSION, Outcome, Replay, Start};
 pub use retention::SKIPPED;
+pub use rules::{Displace, OrderBy, Preset};
+pub use shared_spec::SharedSpec;
+pub use signal::signal_name;
 pub use spec::{
     After, Container, Dependency, JobSpec, LAST_SIGNAL, MOST_NODES, NOTIFY_EVENTS, Origin, Pin, RESERVED,
     SLURM_SETTABLE, is_mail_address,
 };
+pub use state::Core;
 pub use text::counted;
+pub use time::{DAY_MS, HOUR_MS, Now};
 pub use why::{Binding, Change, Explanation};

@@ -1,9 +1,10 @@
 //! The conversion of event logs that earlier releases have written. Logs are immutable, so it happens in the decoder.
 //!
-//! The daemon converts the journal in its own `migrate` module.
+//! The daemon converts the journal in `journal::migrate`.
 
-use crate::event::{Decision, Event, Now};
+use crate::event::{Decision, Event};
 use crate::replay::{Entry, decisions_with_specs};
+use crate::time::Now;
 use serde::{Deserialize, Deserializer};
 
 /// Releases 0.4.0 and 0.5.0 wrote the events that their predecessor did not know under a key of their own, beside a tick.

@@ -1,7 +1,7 @@
 //! Nodes: what they have, where they stand, what is on them, when they were last heard.
 
-use crate::amount::Amount;
-use crate::event::RankKey;
+use crate::amount::{Amount, MOST_GPUS};
+use crate::rank_key::RankKey;
 use firefly_types::{JobId, Nanos, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,7 +63,7 @@ impl NodeInfo {
     /// All that it has.
     pub fn amount(&self) -> Amount {
         Amount {
-            gpus: self.gpus.min(crate::spec::MOST_GPUS),
+            gpus: self.gpus.min(MOST_GPUS),
             slots: self.slots,
             cores: self.cores,
             memory_bytes: self.memory_bytes,

@@ -1,10 +1,11 @@
 //! The restart of jobs whose node is lost, and the fences that keep their old attempts from writing to fs3.
 
-use crate::event::{Answer, Now};
+use crate::event::Answer;
 use crate::fault_actions::NodeLossAction;
 use crate::job::{Attempt, Job, RankSlot, RankState};
-use crate::machine::{Core, Out, planted, reached};
 use crate::node::Node;
+use crate::state::{Core, Out, planted, reached};
+use crate::time::Now;
 use firefly_types::{AttemptEpoch, JobId, NodeId};
 use std::time::Duration;
 

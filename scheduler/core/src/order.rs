@@ -3,12 +3,9 @@
 use crate::baseline::{MANY_NODES, size};
 use crate::job::Job;
 use crate::policy::Policy;
+use crate::rules::{MOST_PIECES, OrderBy};
 use firefly_types::Nanos;
-use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
-
-/// Most rules of one order.
-pub(crate) const MOST_PIECES: usize = 8;
 
 /// Time slices that are told apart: beyond the last all jobs have had equally much.
 const MOST_SLICES: u32 = 5;
@@ -67,40 +64,6 @@ impl Urgency {
 
 /// A job's numbers by the rules of an order.
 pub(crate) type Key = [i64; MOST_PIECES];
-
-/// One rule.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum OrderBy {
-    /// Jobs that have waited beyond the bound, the longest first.
-    Overdue,
-    /// Higher priority.
-    Priority,
-    /// First, jobs that cannot be suspended and have waited for longer than they would if all went by age; who has
-    /// been due for longest goes first. Then jobs in their first time slices. Then those that are late, the latest
-    /// first: their waits add up to much of what hardly any job of their size would wait by age.
-    Due,
-    /// Jobs that a fault of a node has ended.
-    Recovering,
-    /// Fewer time slices used up so far. A job has used up the first after `time_slice_ms` of
-    /// running, less if it is large and more if it is small, and each further one after four times as much
-    /// as the one before: most jobs are small or short, and need not wait for the few that have most of
-    /// the work.
-    TimeSlice,
-    /// The team, and in it the user, that has used least of its share lately. Usage counts in classes that
-    /// double; within one the oldest job goes first.
-    FairShare,
-    /// The user's own order.
-    UserRank,
-    /// Earlier submission.
-    Age,
-    /// Fewer nodes, then fewer ranks.
-    Smallest,
-    /// Less service (node-time) so far, in classes that double: least attained service.
-    Attained,
-    /// Less expected time left, as the submission claims (an oracle in simulations).
-    Shortest,
-}
 
 impl OrderBy {
     /// The job's number; `None` for the rule that belongs to users, not jobs.

@@ -1,10 +1,10 @@
 //! Capacity summary per node group: what is used, reserved, free and unavailable.
 
 use crate::amount::Amount;
-use crate::event::Now;
 use crate::job::Stage;
-use crate::machine::Core;
 use crate::node::{Node, NodeState};
+use crate::state::Core;
+use crate::time::Now;
 use firefly_types::JobId;
 use std::collections::BTreeMap;
 

@@ -5,13 +5,9 @@
 //! others. So a gang sits under one leaf, else one spine, else one zone, and spills into as few
 //! others as it can.
 
-use crate::capacity::Site;
+use crate::capacity::Idle;
 use crate::node::Place;
 use firefly_types::NodeId;
-use std::collections::BTreeMap;
-
-/// Idle nodes by place.
-pub(crate) type Idle<'a> = BTreeMap<&'a Site, Vec<NodeId>>;
 
 /// `want` of the idle nodes, or `None`. Across zones only if `may_cross`.
 pub(crate) fn gang(idle: &Idle<'_>, want: usize, may_cross: bool) -> Option<Vec<NodeId>> {
@@ -109,6 +105,7 @@ fn take(leaves: &[(&Place, &[NodeId])], level: Level, want: usize, taken: &mut V
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::capacity::Site;
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 

@@ -21,15 +21,14 @@
 
 use crate::amount::Amount;
 use crate::capacity::Kept;
-use crate::event::Now;
 use crate::fit::Block;
 use crate::job::{Opportunistic, Stage};
-use crate::machine::{Core, Out, planted, reached};
 use crate::order;
 use crate::policy::Backfill;
 use crate::queue::{ClassId, Entry, Scope, ShapeId};
-use crate::quota::{Held, Owner};
-use crate::seats::held_by_seat;
+use crate::quota::{Held, Owner, held_by_seat};
+use crate::state::{Core, Out, planted, reached};
+use crate::time::Now;
 use crate::users::Turn;
 use firefly_types::JobId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,23 +37,6 @@ use std::time::Duration;
 /// How many times as many nodes a head wants as whoever takes some of those that it waits for: to a smaller
 /// one each is dear.
 const PASSED: u32 = 4;
-
-/// When a shape was tried in vain.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Tried {
-    /// As an entitled start: generation of the index, and which nodes were in reach.
-    entitled: Option<(u64, Kept)>,
-    /// As a filling start.
-    filling: Option<(u64, Kept)>,
-}
-
-impl Tried {
-    /// Whether nothing that could help has changed since.
-    fn in_vain(&self, filling: bool, kept: Kept, generation: u64) -> bool {
-        let last = if filling { self.filling } else { self.entitled };
-        last.is_some_and(|(g, k)| g == generation && k >= kept)
-    }
-}
 
 /// Who is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

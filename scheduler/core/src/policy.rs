@@ -1,13 +1,13 @@
 //! The site's policy: which rules, in which order, and every knob with unit, default and reason.
 
 use crate::fault_actions::{HangAction, IdleGpuAction, NodeLossAction};
-use crate::order::OrderBy;
-use crate::preempt::Displace;
-use crate::preset::Preset;
-use crate::quota::Quota;
+use crate::rules::{Displace, OrderBy, Preset};
+use crate::text::counted;
+use crate::time::{DAY_MS, HOUR_MS};
 use firefly_types::Backoff;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 /// Times, limits and rules of the scheduler.
@@ -213,6 +213,40 @@ pub enum Packing {
     FirstFit,
 }
 
+/// One limit. Of several that match, the one that names most (user before group before priority)
+/// counts; of equals the last.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Quota {
+    /// User that the quota applies to. `*`: each user.
+    pub user: String,
+    /// Node group that the quota applies to. `*`: each group.
+    pub group: String,
+    /// Priority that the quota applies to. Default: each priority.
+    pub priority: Option<i32>,
+    /// Maximum number of whole nodes in use at once.
+    pub nodes: Option<u32>,
+    /// Maximum number of GPUs in use at once, including those of whole nodes.
+    pub gpus: Option<u32>,
+    /// Maximum number of cores in use at once, including those of whole nodes.
+    pub cores: Option<u32>,
+}
+
+impl Default for Quota {
+    fn default() -> Self {
+        Self { user: "*".into(), group: "*".into(), priority: None, nodes: None, gpus: None, cores: None }
+    }
+}
+
+impl fmt::Display for Quota {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [("node", self.nodes), ("GPU", self.gpus), ("core", self.cores)];
+        let named: Vec<String> =
+            parts.into_iter().filter_map(|(what, n)| n.map(|n| counted(n, what))).collect();
+        f.write_str(&if named.is_empty() { "unlimited".into() } else { named.join(", ") })
+    }
+}
+
 /// A pool of nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -255,7 +289,6 @@ pub struct Demotion {
 
 impl Default for Policy {
     fn default() -> Self {
-        const HOUR: u64 = 3_600_000;
         Self {
             silent_after_ms: 5_000,
             agent_lease_ms: 60_000,
@@ -268,7 +301,7 @@ impl Default for Policy {
             restart_max_ms: 300_000,
             stable_after_ms: 600_000,
             max_unstable_attempts: 20,
-            finished_retention_ms: 30 * 86_400_000,
+            finished_retention_ms: 30 * DAY_MS,
             max_finished_jobs: 10_000,
             max_jobs_per_user: 200_000,
             max_job_bytes_per_user: 4 << 30,
@@ -299,11 +332,11 @@ impl Default for Policy {
             borrow: true,
             groups: BTreeMap::new(),
             teams: BTreeMap::new(),
-            half_life_ms: HOUR,
-            overdue_after_ms: 24 * HOUR,
-            quantum_ms: HOUR / 6,
+            half_life_ms: HOUR_MS,
+            overdue_after_ms: 24 * HOUR_MS,
+            quantum_ms: HOUR_MS / 6,
             quantum_costs: 30,
-            time_slice_ms: HOUR / 2,
+            time_slice_ms: HOUR_MS / 2,
             exempt_priority: 50,
             suspensions_per_hour: 4,
             suspend_grace_ms: 60_000,
@@ -320,10 +353,10 @@ impl Default for Policy {
             max_hang_restarts: 10,
             on_idle_gpus: IdleGpuAction::Report,
             idle_gpus_timeout_ms: 1_800_000,
-            avoid_ms: 24 * HOUR,
+            avoid_ms: 24 * HOUR_MS,
             max_avoided_nodes: 16,
             strikes: 3,
-            strike_window_ms: 24 * HOUR,
+            strike_window_ms: 24 * HOUR_MS,
             auto_cordon_percent: 5,
             auto_cordon_leaf_percent: 20,
             max_user_priority: 40,
@@ -331,8 +364,8 @@ impl Default for Policy {
             private_queue: false,
             mail_command: Vec::new(),
             webhook_origins: Vec::new(),
-            auto_cordon_window_ms: HOUR,
-            maintenance_lead_ms: 24 * HOUR,
+            auto_cordon_window_ms: HOUR_MS,
+            maintenance_lead_ms: 24 * HOUR_MS,
         }
     }
 }
@@ -347,14 +380,14 @@ impl Policy {
         if let Some(twice) = self.order.iter().find(|piece| !seen.insert(format!("{piece:?}"))) {
             return Err(format!("`order` lists the rule {twice:?} twice: remove one"));
         }
-        if self.order.len() > crate::order::MOST_PIECES {
-            return Err(format!("`order` can have at most {} rules", crate::order::MOST_PIECES));
+        if self.order.len() > crate::rules::MOST_PIECES {
+            return Err(format!("`order` can have at most {} rules", crate::rules::MOST_PIECES));
         }
         if self.half_life_ms < 1_000 {
             return Err("`half_life_ms` must be at least 1000".into());
         }
-        crate::spec::validate_fault_timeout("`hang_timeout_ms`", self.hang_timeout_ms)?;
-        crate::spec::validate_fault_timeout("`idle_gpus_timeout_ms`", self.idle_gpus_timeout_ms)?;
+        crate::fault_actions::validate_fault_timeout("`hang_timeout_ms`", self.hang_timeout_ms)?;
+        crate::fault_actions::validate_fault_timeout("`idle_gpus_timeout_ms`", self.idle_gpus_timeout_ms)?;
         for (name, team) in &self.teams {
             if team.shares == 0 || team.users.values().any(|s| *s == 0) {
                 return Err(format!(

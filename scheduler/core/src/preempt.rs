@@ -11,34 +11,16 @@
 //! * never if the waiting job would not fit afterwards (`reserve.rs` sees to that).
 
 use crate::baseline::{self, Bounds};
-use crate::event::Now;
-use crate::job::{Job, Stage, millis};
+use crate::job::{Job, Stage};
 use crate::jobs::Holder;
-use crate::machine::{Core, planted};
 use crate::order::{self, Urgency};
 use crate::policy::Backfill;
+use crate::rules::Displace;
 use crate::run_times::Slices;
+use crate::state::{Core, planted};
+use crate::time::{Now, millis};
 use firefly_types::JobId;
-use serde::{Deserialize, Serialize};
 use std::time::Duration;
-
-/// One rule.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Displace {
-    /// Whoever runs opportunistically, at once.
-    Opportunistic,
-    /// Whoever has a lower priority.
-    LowerPriority,
-    /// An overdue job displaces whoever was not overdue itself.
-    Overdue,
-    /// A job that is due displaces equals that are not late. One that is late displaces those beyond their first
-    /// time slices that are less so ([`OrderBy::Due`](crate::OrderBy)).
-    Due,
-    /// An equal that has used up more time slices ([`OrderBy::TimeSlice`](crate::OrderBy)), unless that one goes
-    /// first by [`OrderBy::Due`](crate::OrderBy).
-    TimeSlice,
-}
 
 /// The two sides of a displacement, as far as rules look at them.
 pub(crate) struct Sides<'a> {

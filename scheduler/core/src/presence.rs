@@ -1,11 +1,14 @@
 //! Nodes come, fall silent and come back: what is thought of a node, and what it says itself.
 
-use crate::event::{Answer, Now, Order, RankKey, Record, Refusal};
+use crate::event::{Answer, Order, Record};
 use crate::faults::MAX_SAMPLE_DELAY;
 use crate::job::Job;
-use crate::machine::{Core, Out, reached};
 use crate::node::{Node, NodeInfo, NodeRecord};
 use crate::node_loss::FENCE_LOSS_TIMEOUT;
+use crate::rank_key::RankKey;
+use crate::refusal::Refusal;
+use crate::state::{Core, Out, reached};
+use crate::time::Now;
 use crate::timers::Timer;
 use firefly_types::{JobId, Nanos, NodeId, Rank};
 use std::collections::BTreeSet;
@@ -100,6 +103,34 @@ impl Core {
         let next = [shown, early_lease, lease, fence].into_iter().filter(|d| *d > silence).min();
         if let (Some(next), Some(node)) = (next, self.nodes.get(&id)) {
             self.look_at(id, node.last_heard.after(next));
+        }
+    }
+
+    /// Brings the index of free capacity up to date with one node. Whoever changes a node calls it.
+    pub(crate) fn reindex(&mut self, id: NodeId) {
+        let before = self.capacity.generation;
+        let node = self.nodes.get(&id);
+        // Which jobs are too large, and which may span zones, goes by the nodes in service.
+        let moves = self.capacity.set(id, node);
+        let Some(node) = node else { return };
+        let grown = self.capacity.generation != before;
+        // A claim to a node that is gone has come to nothing.
+        let lost = node.claimed_by.is_some() && !node.in_service();
+        let group = (grown || lost).then(|| node.record.info.group.clone());
+        if let Some(owner) = node.held_for.filter(|_| !node.in_service()) {
+            // What the blocked job waits for is gone: it looks for something else.
+            for reservation in self.reservations.values_mut().filter(|r| r.job == owner) {
+                reservation.stale = true;
+            }
+            if let Some(group) = self.jobs.get(&owner).map(|j| j.spec.group.clone()) {
+                self.wake(&group, false);
+            }
+        }
+        if let Some(group) = group {
+            if moves {
+                self.expire_easy_reservation(&group);
+            }
+            self.wake(&group, moves);
         }
     }
 

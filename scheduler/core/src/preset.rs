@@ -1,23 +1,7 @@
 //! Scheduling presets: named combinations of queue order, backfill and preemption.
 
-use crate::order::OrderBy;
 use crate::policy::{Backfill, Policy};
-use serde::{Deserialize, Serialize};
-
-/// A named set of values for `order`, `backfill`, `preemption` and `borrow`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Preset {
-    /// The default rules: time slices, fair share and preemption, for short mean waits.
-    Default,
-    /// EASY backfill by priority and age, without preemption, like Slurm's `sched/backfill` with
-    /// `priority/basic`.
-    Easy,
-    /// EASY backfill by priority, fair share and age, without preemption.
-    EasyFairShare,
-    /// Strict order by priority and age, without backfill or preemption.
-    Fifo,
-}
+use crate::rules::{OrderBy, Preset};
 
 impl Preset {
     /// All presets.

@@ -1,7 +1,7 @@
 //! Tests of the scheduling presets and of the EASY backfill guarantee.
 
-use crate::machine::Planted;
 use crate::policy_tests::{bench, bench_of, gang};
+use crate::state::Planted;
 use crate::unit_tests::{Bench, exit};
 use crate::*;
 use firefly_types::JobId;

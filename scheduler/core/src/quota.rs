@@ -1,44 +1,10 @@
 //! Quotas: how much a user may hold of a group at a priority, and who holds what.
 
+use crate::amount::Amount;
 use crate::job::Job;
-use crate::text::counted;
-use serde::{Deserialize, Serialize};
+use crate::policy::Quota;
+use crate::spec::JobSpec;
 use std::collections::BTreeMap;
-use std::fmt;
-
-/// One limit. Of several that match, the one that names most (user before group before priority)
-/// counts; of equals the last.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Quota {
-    /// User that the quota applies to. `*`: each user.
-    pub user: String,
-    /// Node group that the quota applies to. `*`: each group.
-    pub group: String,
-    /// Priority that the quota applies to. Default: each priority.
-    pub priority: Option<i32>,
-    /// Maximum number of whole nodes in use at once.
-    pub nodes: Option<u32>,
-    /// Maximum number of GPUs in use at once, including those of whole nodes.
-    pub gpus: Option<u32>,
-    /// Maximum number of cores in use at once, including those of whole nodes.
-    pub cores: Option<u32>,
-}
-
-impl Default for Quota {
-    fn default() -> Self {
-        Self { user: "*".into(), group: "*".into(), priority: None, nodes: None, gpus: None, cores: None }
-    }
-}
-
-impl fmt::Display for Quota {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts = [("node", self.nodes), ("GPU", self.gpus), ("core", self.cores)];
-        let named: Vec<String> =
-            parts.into_iter().filter_map(|(what, n)| n.map(|n| counted(n, what))).collect();
-        f.write_str(&if named.is_empty() { "unlimited".into() } else { named.join(", ") })
-    }
-}
 
 /// What is held against a quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -139,6 +105,21 @@ impl Ledger {
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Owner, &Held)> {
         self.0.iter()
     }
+}
+
+/// The least that a job holds against its quota, whatever nodes it gets.
+pub(crate) fn least_held(spec: &JobSpec) -> Held {
+    let n = spec.nodes;
+    Held {
+        nodes: if spec.whole() { n } else { 0 },
+        gpus: spec.gpus_per_node.saturating_mul(n),
+        cores: spec.cores_per_node.saturating_mul(n),
+    }
+}
+
+/// What a seat counts against a quota.
+pub(crate) fn held_by_seat(amount: &Amount, whole: bool) -> Held {
+    Held { nodes: u32::from(whole), gpus: amount.gpus, cores: amount.cores }
 }
 
 #[cfg(test)]

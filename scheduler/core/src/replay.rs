@@ -6,10 +6,11 @@
 //! with the same requests and the same faults, up to the point where the world itself would have
 //! gone another way: reports of attempts that the other policy never started are then skipped.
 
-use crate::event::{Decision, Event, Now, Order, Record};
-use crate::jobs::SharedSpec;
-use crate::machine::Core;
+use crate::event::{Decision, Event, Order, Record};
 use crate::policy::Policy;
+use crate::shared_spec::SharedSpec;
+use crate::state::Core;
+use crate::time::Now;
 use firefly_types::JobId;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;

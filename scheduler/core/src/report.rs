@@ -1,9 +1,11 @@
 //! What nodes say about ranks.
 
-use crate::event::{Now, Order, RankKey, RankReport, Reported};
+use crate::event::{Order, RankReport, Reported};
 use crate::job::{DETAIL_BYTES, EndCause, Exit, RankState, Stage};
-use crate::machine::{Core, Out, planted};
+use crate::rank_key::RankKey;
+use crate::state::{Core, Out, planted};
 use crate::text::counted;
+use crate::time::Now;
 use firefly_types::NodeId;
 use std::time::Duration;
 

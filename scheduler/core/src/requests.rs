@@ -1,18 +1,20 @@
 //! What people ask: submit, stop, hold, resume, reorder, configure.
 
-use crate::accounts::AccountKey;
 use crate::amount::Amount;
-use crate::event::{AccountRecord, Answer, Now, Record, Refusal};
+use crate::event::{AccountRecord, Answer, Record};
 use crate::job::{EndCause, Job, JobState, Stage};
-use crate::jobs::SharedSpec;
-use crate::machine::{Core, Out, planted};
 use crate::order;
 use crate::policy::{Backfill, Policy};
 use crate::queue::{Applicant, Queue};
-use crate::quota::{Held, Limits, Owner};
+use crate::quota::{Limits, Owner, least_held};
+use crate::refusal::Refusal;
+use crate::rules::OrderBy;
 use crate::run_times::Slices;
+use crate::shared_spec::SharedSpec;
 use crate::spec::JobSpec;
+use crate::state::{AccountKey, Core, Out, planted};
 use crate::text::counted;
+use crate::time::Now;
 use crate::timers::Timer;
 use crate::users::Users;
 use firefly_types::{JobId, Nanos, NodeId};
@@ -498,7 +500,7 @@ impl Core {
         }
         job.overdue_since = Some(now.mono);
         let _ = job;
-        crate::machine::reached!(self, "overdue jobs");
+        crate::state::reached!(self, "overdue jobs");
         let mut out = Out::default();
         self.enqueue(id, now, &mut out);
     }
@@ -523,7 +525,7 @@ impl Core {
                 self.line_up_all(&ids, now);
             }
         }
-        if old.order.contains(&order::OrderBy::Due) != self.uses_baseline() {
+        if old.order.contains(&OrderBy::Due) != self.uses_baseline() {
             self.rebuild_baseline(now);
         }
         let silence =
@@ -633,7 +635,7 @@ impl Core {
             now.mono.after(Duration::from_millis(job.delay_ms).max(job.spec.too_early_by(now.unix_ms)));
         // What it remembers of nodes and of suspensions ends in time, as it would have without the
         // restart.
-        let hour = crate::suspend::HOUR_MS;
+        let hour = crate::time::HOUR_MS;
         let forgets = job.suspended_unix_ms.iter().map(|at| at.saturating_add(hour));
         for end in forgets.chain(job.avoid.values().copied()).filter(|end| *end > now.unix_ms) {
             let at = now.mono.after(Duration::from_millis(end - now.unix_ms));
@@ -696,7 +698,7 @@ impl Core {
         if array.is_none_or(|(first, _)| next.is_none_or(|next| next.array_or_id() != first)) {
             self.note_finished(id);
         }
-        if self.jobs.get(&id).is_some_and(crate::machine::is_busy) {
+        if self.jobs.get(&id).is_some_and(crate::state::is_busy) {
             self.active.insert(id);
         }
         self.watch_growth(id);
@@ -710,14 +712,4 @@ fn is_alone(job: &Job, policy: &Policy, now: Now) -> bool {
         || job.spec.names_nodes()
         || job.unstable >= policy.crash_loop
         || job.suspended_lately(now) >= policy.suspensions_per_hour as usize
-}
-
-/// The least that a job holds against its quota, whatever nodes it gets.
-pub(crate) fn least_held(spec: &JobSpec) -> Held {
-    let n = spec.nodes;
-    Held {
-        nodes: if spec.whole() { n } else { 0 },
-        gpus: spec.gpus_per_node.saturating_mul(n),
-        cores: spec.cores_per_node.saturating_mul(n),
-    }
 }

@@ -14,13 +14,14 @@
 
 use crate::amount::Amount;
 use crate::capacity::{Kept, Standing};
-use crate::event::Now;
 use crate::fit::Span;
 use crate::job::{EndCause, Job, Stage};
-use crate::machine::{Core, Out, planted, reached};
+use crate::pass_state::Reservation;
 use crate::policy::Backfill;
 use crate::preempt::{Grip, Occupant};
-use crate::quota::{Held, Owner};
+use crate::quota::Owner;
+use crate::state::{Core, Out, planted, reached};
+use crate::time::Now;
 use firefly_types::{JobId, Nanos, NodeId};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,37 +39,6 @@ const PLANS_AGAIN: Duration = Duration::from_secs(600);
 const LOOKS_AT_ONCE: usize = 8;
 /// Jobs in a head's way up to which it looks again as soon as one of them may be displaced.
 const FEW: usize = 16;
-
-/// A head's claim.
-#[derive(Clone, Debug)]
-pub(crate) struct Reservation {
-    pub(crate) job: JobId,
-    pub(crate) nodes: BTreeSet<NodeId>,
-    /// Jobs that must leave; those that are neither leaving nor to be displaced.
-    pub(crate) waits: BTreeSet<JobId>,
-    /// Jobs that are leaving.
-    pub(crate) leaving: BTreeSet<JobId>,
-    /// How many of its nodes each of both still holds.
-    pub(crate) seats: BTreeMap<JobId, u32>,
-    /// Who was on the nodes when they were chosen.
-    pub(crate) present: BTreeSet<JobId>,
-    /// When they were chosen.
-    pub(crate) planned: Nanos,
-    /// When it was last asked whether the head could displace its way.
-    pub(crate) looked: Nanos,
-    /// What is promised to it besides nodes: of its owner's quota, of its array's limit.
-    pub(crate) owner: Owner,
-    pub(crate) held: Held,
-    pub(crate) array: Option<JobId>,
-    /// The nodes are in several zones.
-    pub(crate) crosses: bool,
-    /// When all of `waits` have reached their time limits, if they have some.
-    pub(crate) shadow: Option<Nanos>,
-    /// Must be chosen anew.
-    pub(crate) stale: bool,
-    /// Whose turn it is among equals may be decided anew, too.
-    pub(crate) open: bool,
-}
 
 /// How a waiting job can get its nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

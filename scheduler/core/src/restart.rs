@@ -1,11 +1,13 @@
 //! How attempts end and what follows.
 
-use crate::event::{Now, Order, RankKey};
+use crate::event::Order;
 use crate::fault_actions::{HangAction, RepeatedFailure};
-use crate::job::{EndCause, Job, JobState, RankState, Stage, millis};
-use crate::machine::{Core, Out, is_busy, planted, reached};
+use crate::job::{EndCause, Job, JobState, RankState, Stage};
 use crate::policy::Policy;
+use crate::rank_key::RankKey;
+use crate::state::{Core, Out, is_busy, planted, reached};
 use crate::text::counted;
+use crate::time::{Now, millis};
 use firefly_types::{JobId, NodeId};
 use std::time::Duration;
 

@@ -1,16 +1,12 @@
 //! What ranks hold of nodes until they are over: the books of node, user, quota and array.
 
-use crate::amount::{Amount, Usage};
-use crate::event::{Now, RankKey};
+use crate::amount::Usage;
 use crate::job::{Job, RankState, Seat};
-use crate::machine::{Core, Out, planted};
-use crate::quota::Held;
+use crate::quota::{Held, held_by_seat};
+use crate::rank_key::RankKey;
+use crate::state::{Core, Out, planted};
+use crate::time::Now;
 use firefly_types::JobId;
-
-/// What a seat counts against a quota.
-pub(crate) fn held_by_seat(amount: &Amount, whole: bool) -> Held {
-    Held { nodes: u32::from(whole), gpus: amount.gpus, cores: amount.cores }
-}
 
 impl Job {
     /// What it holds against its quota now.

@@ -1,13 +1,14 @@
 //! What a user asks for, and the limits on it.
 
-use crate::amount::Amount;
-use crate::event::Refusal;
+use crate::amount::{Amount, MOST_GPUS};
 use crate::fault_actions::{
     HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction, NODE_LOSS_ACTIONS, NodeLossAction,
+    validate_fault_timeout,
 };
 use crate::node::Node;
 use crate::policy::Policy;
 use crate::previous_release::{INVALID_PINS, UNKNOWN_ENTRYPOINT};
+use crate::refusal::Refusal;
 use firefly_types::JobId;
 use firefly_types::text::is_invisible;
 use serde::{Deserialize, Serialize};
@@ -28,8 +29,6 @@ pub(crate) const MOST_GRACE_MS: u32 = 3_600_000;
 pub(crate) const MOST_ARRAY: u32 = 10_000;
 /// Most jobs that one can wait for.
 pub(crate) const MOST_DEPENDENCIES: usize = 256;
-/// Most accelerators of one node: their set is one word.
-pub(crate) const MOST_GPUS: u32 = 64;
 
 /// The size limit of a job's labels, which every listing includes.
 const MAX_LABEL_BYTES: usize = 16 << 10;
@@ -509,7 +508,7 @@ impl JobSpec {
                 return refuse("a preemption signal requires `suspendable`: add --suspendable".into());
             }
             if signal > LAST_SIGNAL
-                || matches!(crate::job::signal_name(signal.cast_signed()), "SIGKILL" | "SIGSTOP")
+                || matches!(crate::signal::signal_name(signal.cast_signed()), "SIGKILL" | "SIGSTOP")
             {
                 return refuse(format!(
                     "invalid preemption signal {signal}: use one that a program can catch, such as TERM or USR1"
@@ -595,16 +594,6 @@ impl JobSpec {
             "stop" => IdleGpuAction::Stop,
             _ => IdleGpuAction::Report,
         }
-    }
-}
-
-/// 0 stands for the default. Agents report only every few seconds, so a fraction of a second is a wrong unit.
-pub(crate) fn validate_fault_timeout(option: &str, ms: u64) -> Result<(), String> {
-    match ms {
-        0 | 1_000..=2_592_000_000 => Ok(()),
-        _ => Err(format!(
-            "{option} is out of range: choose from 1 second to 30 days, or omit it for the default"
-        )),
     }
 }
 

@@ -1,15 +1,15 @@
 //! An attempt from the choice of its nodes to the barrier: what is booked, ordered and watched.
 
-use crate::event::{Now, Order, RankKey};
+use crate::event::Order;
 use crate::job::{
     ATTEMPTS_KEPT, Attempt, EndCause, Job, JobState, Opportunistic, RANKS_KEPT, RankSlot, RankState, Seat,
     Stage, Tally,
 };
-use crate::machine::{Core, Out, reached};
 use crate::order;
-use crate::quota::{Held, Owner};
-use crate::seats::held_by_seat;
-use crate::suspend::HOUR_MS;
+use crate::quota::{Held, Owner, held_by_seat};
+use crate::rank_key::RankKey;
+use crate::state::{Core, Out, reached};
+use crate::time::{HOUR_MS, Now};
 use crate::timers::Timer;
 use firefly_types::{AttemptEpoch, JobId, NodeId, Rank};
 use std::collections::BTreeSet;

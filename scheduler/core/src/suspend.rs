@@ -11,16 +11,17 @@
 //! After a signal that asks to save, every exit is a suspension. Trainers then exit with any status, and one that has
 //! saved cannot be told from one that has finished.
 
-use crate::event::{Now, Order, RankKey, Refusal};
-use crate::job::{EndCause, Exit, Job, JobState, Stage, Suspend, millis, signal_name};
-use crate::machine::{Core, Out, planted, reached};
+use crate::event::Order;
+use crate::job::{EndCause, Exit, Job, JobState, Stage, Suspend};
+use crate::rank_key::RankKey;
+use crate::refusal::Refusal;
+use crate::signal::signal_name;
+use crate::state::{Core, Out, planted, reached};
 use crate::text::duration;
+use crate::time::{HOUR_MS, Now, millis};
 use crate::{Answer, RankState};
 use firefly_types::{AttemptEpoch, JobId};
 use std::time::Duration;
-
-/// Window of the limit on suspensions.
-pub(crate) const HOUR_MS: u64 = 3_600_000;
 
 impl Job {
     /// Suspensions within the last hour.

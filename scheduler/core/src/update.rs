@@ -1,12 +1,14 @@
 //! Requeuing a job, and changing its specification after submission.
 
 use crate::dependencies::NewDependencies;
-use crate::event::{Answer, Now, Refusal};
+use crate::event::Answer;
 use crate::job::{EndCause, JobState, Stage};
 use crate::job_update::JobUpdate;
-use crate::machine::{Core, Out, planted, reached};
+use crate::refusal::Refusal;
 use crate::spec::JobSpec;
+use crate::state::{Core, Out, planted, reached};
 use crate::text::duration;
+use crate::time::Now;
 use firefly_types::JobId;
 use std::time::Duration;
 

@@ -5,17 +5,17 @@
 //! would come free.
 
 use crate::capacity::Kept;
-use crate::event::Now;
 use crate::fit::Block;
 use crate::job::{Attempt, EndCause, Job, JobState, RankState};
-use crate::machine::{Core, planted};
 use crate::node::{Node, NodeState};
 use crate::preempt::Grip;
 use crate::quota::{self, Owner};
 use crate::reserve::Plan;
 use crate::restart::{Verdict, verdict};
 use crate::spec::After;
+use crate::state::{Core, planted};
 use crate::text::counted;
+use crate::time::Now;
 use firefly_types::{JobId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -372,7 +372,7 @@ impl Core {
         ));
         let mates = self.active.iter().filter_map(|j| self.jobs.get(j)).filter(|j| Owner::of(j) == owner);
         let mates = mates.map(|j| (j.entitled_held(), j.id)).collect();
-        let jobs = fewest(quota, held, crate::requests::least_held(&job.spec), mates);
+        let jobs = fewest(quota, held, crate::quota::least_held(&job.spec), mates);
         let latest = self.latest_end(&jobs, None, now);
         if self.policy.borrow && job.spec.suspendable {
             lines.push("it may also start over its quota, on idle nodes that support suspension".into());
@@ -636,7 +636,7 @@ impl Core {
 
 /// The fewest of these holdings without which the quota covers `more`; none if all are too few.
 fn fewest(
-    quota: Option<&quota::Quota>,
+    quota: Option<&crate::policy::Quota>,
     mut held: quota::Held,
     more: quota::Held,
     mut mates: Vec<(quota::Held, JobId)>,

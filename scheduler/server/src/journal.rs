@@ -21,6 +21,7 @@
 //!
 //! Jobs with thousands of ranks are larger than one value may be, hence the parts.
 
+mod migrate;
 mod shared_specs;
 #[cfg(test)]
 mod size_tests;
@@ -29,7 +30,6 @@ use self::shared_specs::{SharedRecord, SharedSpecs};
 use crate::auth::{Access, AuditEntry, Kind, Token};
 use crate::error::SchedulerError;
 use crate::goodput::{GoodputUpdate, StoredGoodput};
-use crate::migrate;
 use firefly_store::{Kv, StoreError, Txn};
 use firefly_types::JobId;
 use prost::Message;

@@ -44,7 +44,6 @@ mod listing;
 mod logs;
 mod machines;
 mod metrics;
-mod migrate;
 mod notify;
 mod page;
 mod pins;

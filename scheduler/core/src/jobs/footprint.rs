@@ -1,7 +1,7 @@
 //! The share of the scheduler's memory and journal that jobs take.
 
-use super::shared_spec::bytes_of;
 use crate::job::Job;
+use crate::shared_spec::bytes_of;
 use crate::spec::JobSpec;
 use std::ops::{Add, Sub};
 

@@ -3,7 +3,7 @@
 mod books;
 mod world;
 
-use crate::machine::Planted;
+use crate::state::Planted;
 use world::{Seen, World};
 
 /// Seeds of the promise test; `FIREFLY_SEED` runs one alone, `FIREFLY_SIM_SEEDS` and

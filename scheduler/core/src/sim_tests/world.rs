@@ -5,7 +5,7 @@
 mod storage;
 
 use super::books::Books;
-use crate::machine::{Out, Planted};
+use crate::state::{Out, Planted};
 use crate::*;
 use firefly_types::{AttemptEpoch, JobId, Nanos, NodeId, Rank};
 use rand::{Rng, RngExt, SeedableRng};

@@ -10,11 +10,9 @@ use crate::auth::Caller;
 use crate::convert::{Detail, listed_to, state_word};
 use crate::waiting::Reasons;
 use firefly_types::JobId;
-use scheduler_core::{Job, JobState};
+use scheduler_core::{HOUR_MS, Job, JobState};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashSet};
-
-const HOUR_MS: u64 = 3_600_000;
 
 /// One page of the matching jobs, by default newest first. An array is one row.
 pub(super) fn list(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Value {

@@ -10,7 +10,7 @@ use crate::usage::IoStats;
 use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
 use firefly_types::{JobId, lock};
-use scheduler_core::{Amount, Job, JobState, NodeState, Pool, counted};
+use scheduler_core::{Amount, DAY_MS, Job, JobState, NodeState, Pool, counted};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,8 +23,6 @@ pub(super) const MAX_LISTED: usize = 8;
 const MIN_IO_BYTES: u64 = 64 << 20;
 /// How long an overview is cached.
 const OVERVIEW_TTL: Duration = Duration::from_secs(1);
-/// The overview lists the failures of the last day.
-const DAY_MS: u64 = 86_400_000;
 
 /// The state category used to filter job lists.
 pub(super) fn kind_of(state: JobState) -> &'static str {
