@@ -722,7 +722,7 @@ fn maintenance_comes_on_time() {
     b.end(two, 0);
     // A job that cannot be suspended starts only if it ends before the window.
     let long = b.submit_spec(firm(1, "a", 0));
-    assert_eq!(b.explain(long).binding, Binding::NoRoom, "{:?}", b.explain(long));
+    assert_eq!(b.explain(long).binding, Binding::Maintenance, "{:?}", b.explain(long));
     let short = b.submit_spec(JobSpec { time_limit_ms: 600_000, ..firm(1, "b", 0) });
     assert_eq!(b.state(short), JobState::Starting);
     b.run(short);

@@ -18,8 +18,8 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 const STEPS: usize = 1_000;
-/// Visits "same-step breakers", as about one seed in 300 does.
-const RARE_SEED: u64 = 210;
+/// They visit "same-step breakers" and "claims passed", as about one seed in 300 does.
+const RARE_SEEDS: [u64; 2] = [210, 227];
 
 /// A seed, and what its world came to: the hash of its history and what was seen, or the promise
 /// that was broken.
@@ -53,8 +53,9 @@ fn run_all(seeds: std::ops::Range<u64>) -> Vec<Outcome> {
 #[test]
 fn no_history_breaks_a_promise() {
     let (mut reached, mut count) = (Seen::new(), 0);
-    let rare = std::env::var("FIREFLY_SEED").is_err().then(|| run_all(RARE_SEED..RARE_SEED + 1));
-    for (seed, outcome) in run_all(seeds()).into_iter().chain(rare.into_iter().flatten()) {
+    let rare = std::env::var("FIREFLY_SEED").is_err().then_some(RARE_SEEDS);
+    let rare = rare.into_iter().flatten().flat_map(|seed| run_all(seed..seed + 1));
+    for (seed, outcome) in run_all(seeds()).into_iter().chain(rare) {
         let (_, seen) = outcome.unwrap_or_else(|e| panic!("FIREFLY_SEED={seed} replays it: {e}"));
         for (what, n) in seen {
             *reached.entry(what).or_default() += n;
