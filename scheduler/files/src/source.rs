@@ -34,7 +34,7 @@ pub(crate) fn sha256(mut from: impl Read) -> Result<Digest> {
     while let length @ 1.. = from.read(&mut buffer)? {
         hash.update(&buffer[..length]);
     }
-    let digits: String = hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
+    let digits = firefly_types::secret::to_hex(&hash.finalize());
     Digest::from_digits(&digits).context("invalid digest")
 }
 

@@ -10,8 +10,7 @@ const LEAF_NODES: u32 = 20;
 const SPINE_LEAVES: u32 = 8;
 
 /// One node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// Pool of nodes of one kind; may be empty.
     #[serde(default)]

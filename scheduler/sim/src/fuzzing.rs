@@ -12,9 +12,8 @@ use firefly_types::trace;
 const MAX_OPENB_BYTES: usize = 512;
 
 const JOBS: &str =
-    "submit_s,user,nodes,gpus,run_s,limit_s,end\n0,ann,1,8,60,,done\n5,\"b,c\",2,8,1.2e+02,200,Failed\n";
-const SPREADSHEET: &str =
-    "\u{feff}sep=;\r\nTitle\r\n# comment\r\nUser;Submit s;Nodes;GPUs;run-s;note\r\nann;0;1;8;60,0;x\r\n";
+    "submit_s,user,nodes,gpus,run_s,limit_s,end\n0,ann,1,8,60,,done\n5,\"b,c\",2,8,120,200,failed\n";
+const SPREADSHEET: &str = "\u{feff}# comment\r\nUser;Submit s;Nodes;GPUs;run-s;note\r\nann;0;1;8;60;x\r\n";
 const NODES: &str = "group\tleaf\tgpus\tcores\tmemory_mib\na\tl1\t8\t64\t1024\n";
 const OPENB_NODES: &str = "sn,cpu_milli,memory_mib,gpu\na,64000,1024,2\n";
 const OPENB_JOBS: &str = "cpu_milli,memory_mib,num_gpu,creation_time,deletion_time,scheduled_time\n\

@@ -17,7 +17,6 @@ pub enum End {
 
 /// One job. Rows of our own CSV format have these columns.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Task {
     /// Seconds after the beginning of the trace.
     pub submit_s: u64,

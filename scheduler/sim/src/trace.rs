@@ -245,7 +245,7 @@ mod tests {
         let bad = refused("submit_s,user,nodes,gpus,run_s\n# a comment\n\n0,ann,0,8,60\n");
         assert_eq!(bad, "jobs.csv, line 4, column 3 (nodes): a job needs at least one node");
         let bad = refused("submit_s,user,nodes,gpus,run_s\n0,ann,1,8\n");
-        assert_eq!(bad, "jobs.csv, line 2: 4 columns, the header has 5");
+        assert_eq!(bad, "jobs.csv, line 2: 4 columns, the header has 5; the header must be the first row");
         let bad = refused("submit_s,user,nodes,gpus\n0,ann,1,8\n");
         assert!(bad.starts_with("jobs.csv, line 2") && bad.contains("run_s"), "{bad}");
         let more = b"submit_s,user,nodes,gpus,run_s,gpu\n0,ann,1,8,60,1\n";
