@@ -136,7 +136,8 @@ impl Watched {
                 rank.rank.to_string(),
                 format!("n{}", rank.node_id),
                 format!("{:.1}", history.cpu.last().copied().unwrap_or_default()),
-                sparkline(&history.cpu, None),
+                // A full bar is at least one core, so that an idle rank does not look busy.
+                sparkline(&history.cpu, Some(1.0)),
                 ByteSize(history.last.memory_bytes).to_string(),
                 gpu.map_or(String::new(), |percent| format!("{percent}%")),
                 sparkline(&history.gpu, Some(100.0)),
@@ -300,6 +301,19 @@ pub(super) async fn top(
 mod tests {
     use super::*;
     use firefly_proto::scheduler::RankStatus;
+
+    #[test]
+    fn an_idle_rank_has_an_empty_cpu_bar() {
+        let used = Used { cpu_ms: 10, seen_unix_ms: 10_000, ..Used::default() };
+        let ranks = vec![RankStatus { used: Some(used), ..RankStatus::default() }];
+        let mut watched = Watched::default();
+        watched.update(
+            Job { attempts: vec![Attempt { ranks, ..Attempt::default() }], ..Job::default() },
+            Instant::now(),
+        );
+        let text = watched.render();
+        assert!(text.contains('▁') && !text.contains('█'), "{text}");
+    }
 
     #[test]
     fn rates_cover_the_time_between_two_reports() {
