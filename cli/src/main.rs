@@ -59,9 +59,9 @@ fn main() -> ExitCode {
     let result = if let Some(request) = mount_helper::Request::called(std::env::args_os()) {
         deny_writes_by_others();
         alone(Box::pin(async { request?.run().await.map(|()| ExitCode::SUCCESS) }))
-    } else if let Some((tool, arguments)) = slurm::Tool::called(std::env::args_os().collect()) {
+    } else if let Some((tool, state, arguments)) = slurm::Tool::called(std::env::args_os().collect()) {
         name = tool.name();
-        alone(Box::pin(slurm::run(tool, arguments)))
+        alone(Box::pin(slurm::run(tool, state, arguments)))
     } else {
         let cli = match args::parse(&std::env::args_os().collect::<Vec<_>>()) {
             Ok(cli) => cli,

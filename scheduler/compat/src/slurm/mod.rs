@@ -36,7 +36,9 @@ use clap::Parser;
 use firefly_context::{Authenticated, Global, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{ListNodesRequest, Node};
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 use std::process::ExitCode;
 pub use submit::BatchScript;
 
@@ -99,24 +101,29 @@ impl Tool {
         Self::ALL.into_iter().find(|tool| tool.name() == name)
     }
 
-    /// The tool named by the program's name or first argument, and its arguments, starting with that name.
-    pub fn called(mut arguments: Vec<OsString>) -> Option<(Self, Vec<OsString>)> {
+    /// The tool named by the program's name or by the command of `ff`, the value of `--state` before that command, and
+    /// the tool's arguments, starting with its name.
+    pub fn called(arguments: Vec<OsString>) -> Option<(Self, Option<PathBuf>, Vec<OsString>)> {
         let name = |argument: &OsString| {
             Self::named(std::path::Path::new(argument).file_name().and_then(|name| name.to_str())?)
         };
         if let Some(tool) = arguments.first().and_then(name) {
-            return Some((tool, arguments));
+            return Some((tool, None, arguments));
         }
-        let tool = Self::named(arguments.get(1)?.to_str()?)?;
-        arguments.remove(0);
-        Some((tool, arguments))
+        let (state, rest) = match arguments.get(1..)? {
+            [flag, dir, rest @ ..] if flag == "--state" => (Some(dir.into()), rest),
+            [flag, rest @ ..] if let Some(dir) = flag.as_bytes().strip_prefix(b"--state=") => {
+                (Some(OsStr::from_bytes(dir).into()), rest)
+            }
+            rest => (None, rest),
+        };
+        Some((Self::named(rest.first()?.to_str()?)?, state, rest.to_vec()))
     }
 }
 
 /// Runs one of the commands.
-pub async fn run(tool: Tool, arguments: Vec<OsString>) -> Result<ExitCode> {
-    // Slurm has no --state option, so $FIREFLY_STATE selects the cluster.
-    let global = Global { state: None, json: false }.or_from_environment();
+pub async fn run(tool: Tool, state: Option<PathBuf>, arguments: Vec<OsString>) -> Result<ExitCode> {
+    let global = Global { state, json: false }.or_from_environment();
     if matches!(tool, Tool::Squeue | Tool::Sinfo | Tool::Sacct) {
         firefly_console::out::set_read_only();
     }
@@ -171,8 +178,12 @@ mod tests {
     fn a_tool_is_called_by_its_name_or_as_a_command() {
         let called = |line: &str| Tool::called(line.split(' ').map(OsString::from).collect());
         let rest = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
-        assert_eq!(called("/usr/bin/sbatch a.sh"), Some((Tool::Sbatch, rest("/usr/bin/sbatch a.sh"))));
-        assert_eq!(called("ff squeue -u ann"), Some((Tool::Squeue, rest("squeue -u ann"))));
+        assert_eq!(called("/usr/bin/sbatch a.sh"), Some((Tool::Sbatch, None, rest("/usr/bin/sbatch a.sh"))));
+        assert_eq!(called("ff squeue -u ann"), Some((Tool::Squeue, None, rest("squeue -u ann"))));
+        for line in ["ff --state /s sbatch a.sh", "ff --state=/s sbatch a.sh"] {
+            assert_eq!(called(line), Some((Tool::Sbatch, Some("/s".into()), rest("sbatch a.sh"))));
+        }
+        assert_eq!(called("ff --state sbatch status"), None);
         assert_eq!(called("ff run sbatch"), None);
         assert_eq!(called("ff"), None);
     }
