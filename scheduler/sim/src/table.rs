@@ -88,7 +88,8 @@ fn records(text: &str) -> impl Iterator<Item = (u64, StringRecord)> {
 fn is_comment(line: &str) -> bool {
     let Some((cell, _)) = line.split_once([',', ';', '\t']) else { return line.starts_with('#') };
     let is_error = cell.ends_with(['!', '?']) || cell.ends_with("##") || cell.starts_with("#N");
-    cell.starts_with('#') && !(is_error && !cell.contains(|c: char| c.is_lowercase() || c == ' '))
+    let is_prose = cell.contains(|c: char| c.is_lowercase() || c == ' ');
+    cell.starts_with('#') && (is_prose || !is_error)
 }
 
 /// The field names for a header: `Submit s` becomes `submit_s`.
