@@ -13,31 +13,23 @@
 //!   head can start.
 
 use crate::amount::Amount;
-use crate::capacity::{Kept, Reach};
-use crate::event::Now;
+use crate::capacity::Kept;
 use crate::job::Opportunistic;
-use crate::machine::{Core, Out, reached};
 use crate::node::Node;
+use crate::pass_state::Claim;
 use crate::policy::Backfill;
 use crate::preempt::Grip;
 use crate::queue::{ClassId, ShapeId};
 use crate::quota::Owner;
+use crate::state::{Core, Out, reached};
+use crate::time::Now;
 use crate::timers::Timer;
-use firefly_types::{JobId, Nanos, NodeId};
+use firefly_types::{JobId, NodeId};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Time after which a shape that nobody can give way to is looked at again.
 const LOOKS_AGAIN: Duration = Duration::from_secs(60);
-
-/// Nodes that others are leaving for a job behind the head.
-#[derive(Clone, Debug)]
-pub(crate) struct Claim {
-    pub(crate) group: String,
-    /// In the order of its ranks.
-    pub(crate) nodes: Vec<NodeId>,
-    /// Whoever was asked has left by then, or something is wrong with its nodes.
-    until: Nanos,
-}
 
 impl Core {
     /// Whether a job behind the head of a group may ask others to give way now.
@@ -59,8 +51,7 @@ impl Core {
         let occupants = self.occupants(id, true, now);
         let plan = match occupants.is_empty() {
             true => None,
-            // From nodes that cannot suspend it could not leave again when the head starts.
-            false => self.plan_besides(id, &occupants, &self.unable, 0, now),
+            false => self.plan_besides(id, &occupants, &BTreeSet::new(), 0, now),
         };
         let Some(plan) = plan.filter(|p| !self.in_several_zones(&p.nodes)) else {
             return true;
@@ -173,8 +164,7 @@ impl Core {
             return true;
         }
         let standbys = self.policy.standbys(group) as usize;
-        let idle =
-            || self.capacity.idle(group, &Amount::default(), Reach { kept: Kept::Open, suspending: false });
+        let idle = || self.capacity.idle(group, &Amount::default(), Kept::Open);
         standbys > 0 && idle() + self.filled(id, group, standbys).len() < standbys
     }
 }

@@ -1,16 +1,14 @@
 //! Whether a job may start, and where: its owner's and its array's limits, its span, its nodes.
 
 use crate::amount::Amount;
-use crate::capacity::{Kept, Reach};
-use crate::event::Now;
+use crate::capacity::{Idle, Kept};
 use crate::job::Job;
-use crate::machine::{Core, planted};
 use crate::pack;
+use crate::pass_state::Reservation;
 use crate::policy::{Backfill, Packing};
-use crate::quota::{Held, Owner};
-use crate::requests::least_held;
-use crate::reserve::Reservation;
-use crate::seats::held_by_seat;
+use crate::quota::{Held, Owner, held_by_seat, least_held};
+use crate::state::{Core, planted};
+use crate::time::Now;
 use firefly_types::{JobId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -105,7 +103,6 @@ impl Core {
         let spec = &job.spec;
         let lends = self.lends(filling);
         let owner = Owner::of(job);
-        let suspending = filling && self.policy.backfill == Backfill::Opportunistic;
         let (group, each) = (spec.group.as_str(), spec.request());
         let (avoid, span) = self.span(job, now)?;
         if span == Span::Crossing && self.crossing_full(job.id) {
@@ -114,10 +111,9 @@ impl Core {
         // Open nodes first; those that somebody waits for only if need be.
         let mut block = Block::NoRoom;
         for kept in Kept::ALL.into_iter().take_while(|k| *k <= kept) {
-            let reach = Reach { kept, suspending };
             let mut most = spec.largest() as usize;
             loop {
-                match self.choose_within(job, group, &each, reach, &avoid, span, filling, most) {
+                match self.choose_within(job, group, &each, kept, &avoid, span, filling, most) {
                     Ok(nodes)
                         if lends || self.quota_allows(job.id, &owner, self.held_on(job, nodes.iter())) =>
                     {
@@ -146,7 +142,7 @@ impl Core {
         job: &Job,
         group: &str,
         each: &Amount,
-        reach: Reach,
+        reach: Kept,
         avoid: &BTreeSet<NodeId>,
         span: Span,
         filling: bool,
@@ -294,8 +290,8 @@ impl Core {
     }
 }
 
-fn by_zone<'a>(places: &pack::Idle<'a>) -> BTreeMap<&'a str, pack::Idle<'a>> {
-    let mut zones: BTreeMap<&str, pack::Idle<'a>> = BTreeMap::new();
+fn by_zone<'a>(places: &Idle<'a>) -> BTreeMap<&'a str, Idle<'a>> {
+    let mut zones: BTreeMap<&str, Idle<'a>> = BTreeMap::new();
     for (place, nodes) in places {
         zones.entry(&place.zone).or_default().insert(*place, nodes.clone());
     }

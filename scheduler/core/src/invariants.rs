@@ -2,9 +2,9 @@
 
 use crate::amount::Amount;
 use crate::job::{Job, JobState, RankState, Stage};
-use crate::machine::{Core, is_busy};
 use crate::node::Census;
 use crate::quota::{Ledger, Owner};
+use crate::state::{Core, is_busy};
 use firefly_types::{JobId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -81,10 +81,6 @@ impl Core {
         self.nodes.values().for_each(|n| census.add(&n.record.info));
         if census != self.census {
             return Err(format!("{:?} are counted as known", self.census));
-        }
-        let unable = self.nodes.values().filter(|n| !n.record.info.can_suspend).map(|n| n.record.id);
-        if unable.collect::<BTreeSet<_>>() != self.unable {
-            return Err(format!("{:?} are listed as unable to suspend", self.unable));
         }
         match seats.iter().next() {
             Some((id, jobs)) => Err(format!("{id} is unknown but holds {jobs:?}")),

@@ -1,10 +1,11 @@
 //! The restart of jobs whose node is lost, and the fences that keep their old attempts from writing to fs3.
 
-use crate::event::{Answer, Now};
+use crate::event::Answer;
 use crate::fault_actions::NodeLossAction;
 use crate::job::{Attempt, Job, RankSlot, RankState};
-use crate::machine::{Core, Out, planted, reached};
 use crate::node::Node;
+use crate::state::{Core, Out, planted, reached};
+use crate::time::Now;
 use firefly_types::{AttemptEpoch, JobId, NodeId};
 use std::time::Duration;
 
@@ -90,7 +91,7 @@ impl Core {
         let note = match is_enforced {
             true => format!("fs3 has fenced attempt {}", epoch.0),
             false => {
-                format!("cannot fence attempt {}: the cluster has no fs3 of release 0.5.0 or newer", epoch.0)
+                format!("cannot fence attempt {}: the cluster has no fs3", epoch.0)
             }
         };
         out.notes.push((id, epoch, note));

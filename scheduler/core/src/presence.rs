@@ -1,11 +1,14 @@
 //! Nodes come, fall silent and come back: what is thought of a node, and what it says itself.
 
-use crate::event::{Answer, Now, Order, RankKey, Record, Refusal};
+use crate::event::{Answer, Order, Record};
 use crate::faults::MAX_SAMPLE_DELAY;
 use crate::job::Job;
-use crate::machine::{Core, Out, reached};
 use crate::node::{Node, NodeInfo, NodeRecord};
 use crate::node_loss::FENCE_LOSS_TIMEOUT;
+use crate::rank_key::RankKey;
+use crate::refusal::Refusal;
+use crate::state::{Core, Out, reached};
+use crate::time::Now;
 use crate::timers::Timer;
 use firefly_types::{JobId, Nanos, NodeId, Rank};
 use std::collections::BTreeSet;
@@ -103,11 +106,38 @@ impl Core {
         }
     }
 
+    /// Brings the index of free capacity up to date with one node. Whoever changes a node calls it.
+    pub(crate) fn reindex(&mut self, id: NodeId) {
+        let before = self.capacity.generation;
+        let node = self.nodes.get(&id);
+        // Which jobs are too large, and which may span zones, goes by the nodes in service.
+        let moves = self.capacity.set(id, node);
+        let Some(node) = node else { return };
+        let grown = self.capacity.generation != before;
+        // A claim to a node that is gone has come to nothing.
+        let lost = node.claimed_by.is_some() && !node.in_service();
+        let group = (grown || lost).then(|| node.record.info.group.clone());
+        if let Some(owner) = node.held_for.filter(|_| !node.in_service()) {
+            // What the blocked job waits for is gone: it looks for something else.
+            for reservation in self.reservations.values_mut().filter(|r| r.job == owner) {
+                reservation.stale = true;
+            }
+            if let Some(group) = self.jobs.get(&owner).map(|j| j.spec.group.clone()) {
+                self.wake(&group, false);
+            }
+        }
+        if let Some(group) = group {
+            if moves {
+                self.expire_easy_reservation(&group);
+            }
+            self.wake(&group, moves);
+        }
+    }
+
     /// Sees to it that there is a record of the node.
     pub(crate) fn know(&mut self, id: NodeId, now: Now) {
         if !self.nodes.contains_key(&id) {
             let record = NodeRecord::new(id);
-            self.unable.insert(id);
             self.census.add(&record.info);
             self.nodes.insert(id, Node::new(record, now.mono));
             self.grown = Some(now.mono);
@@ -138,7 +168,6 @@ impl Core {
     pub(crate) fn forget_node(&mut self, id: NodeId) {
         if let Some(node) = self.nodes.remove(&id) {
             self.census.remove(&node.record.info);
-            self.unable.remove(&id);
             self.reindex(id);
         }
     }
@@ -162,12 +191,6 @@ impl Core {
             self.census.add(&info);
             node.record.info = info;
             node.described += 1;
-            // Who never suspends is the exception; a list of them spares looks at whole gangs.
-            if node.record.info.can_suspend {
-                self.unable.remove(&id);
-            } else {
-                self.unable.insert(id);
-            }
             out.dirty_nodes.insert(id);
             // A new GPU type or feature may suit a waiting job, although no capacity was added.
             self.wake(&slices[1].1, true);

@@ -1,19 +1,20 @@
 //! What people ask: submit, stop, hold, resume, reorder, configure.
 
-use crate::accounts::AccountKey;
 use crate::amount::Amount;
-use crate::event::{AccountRecord, Answer, Now, Record, Refusal};
-use crate::features::Features;
+use crate::event::{AccountRecord, Answer, Record};
 use crate::job::{EndCause, Job, JobState, Stage};
-use crate::jobs::{SharedSpec, shrink};
-use crate::machine::{Core, Out, planted};
 use crate::order;
 use crate::policy::{Backfill, Policy};
 use crate::queue::{Applicant, Queue};
-use crate::quota::{Held, Limits, Owner};
+use crate::quota::{Limits, Owner, least_held};
+use crate::refusal::Refusal;
+use crate::rules::OrderBy;
 use crate::run_times::Slices;
+use crate::shared_spec::SharedSpec;
 use crate::spec::JobSpec;
+use crate::state::{AccountKey, Core, Out, planted};
 use crate::text::counted;
+use crate::time::Now;
 use crate::timers::Timer;
 use crate::users::Users;
 use firefly_types::{JobId, Nanos, NodeId};
@@ -109,7 +110,7 @@ impl Core {
             self.large_enough(spec)?;
         }
         self.has_gpu_type(spec, grows)?;
-        self.has_features(spec, grows)?;
+        self.can_run_image(spec, grows)?;
         if spec.names_nodes() {
             let mut names = spec.only_nodes.iter().chain(&spec.without_nodes);
             if let Some(name) = names.find(|name| !self.nodes.values().any(|n| n.is_called(name))) {
@@ -164,23 +165,21 @@ impl Core {
         )))
     }
 
-    /// Refuses a job that needs a feature which too few nodes of its group have.
-    fn has_features(&self, spec: &JobSpec, grows: bool) -> Result<(), Refusal> {
-        let features = Features::of(spec);
-        if !features.any() {
+    /// Refuses a job with an image if too few nodes of its group can run containers.
+    fn can_run_image(&self, spec: &JobSpec, grows: bool) -> Result<(), Refusal> {
+        if spec.container.is_none() {
             return Ok(());
         }
         let of_group = || self.nodes.values().map(|n| &n.record.info).filter(|info| info.group == spec.group);
-        let able = of_group().filter(|info| features.missing_on(info).is_none()).count();
-        match of_group().find_map(|info| features.missing_on(info)) {
-            Some(missing) if able < if grows { 1 } else { spec.nodes as usize } => {
-                Err(Refusal::Invalid(format!(
-                    "the job requests {}, but its group has {able} that can run it: {missing}",
-                    counted(spec.nodes, "node")
-                )))
-            }
-            _ => Ok(()),
+        let able = of_group().filter(|info| info.can_run_images).count();
+        if able == of_group().count() || able >= if grows { 1 } else { spec.nodes as usize } {
+            return Ok(());
         }
+        Err(Refusal::Invalid(format!(
+            "the job requests {}, but its group has {able} that can run it: images require an agent that runs as \
+             root, crun or runc, and mkfs.ext4",
+            counted(spec.nodes, "node")
+        )))
     }
 
     /// Refuses what too few nodes have, in the words of whoever asks.
@@ -266,7 +265,7 @@ impl Core {
             let Some(attempt) = job.attempt() else { continue };
             match attempt.stage {
                 Stage::Preparing => self.begin_end(id, EndCause::Suspended, reason.to_owned(), now, out),
-                Stage::Running if self.can_suspend(job, attempt) => {
+                Stage::Running if job.spec.suspendable => {
                     self.suspend(id, reason.to_owned(), false, now, out);
                 }
                 Stage::Running if requeue && !job.spec.no_requeue => {
@@ -501,7 +500,7 @@ impl Core {
         }
         job.overdue_since = Some(now.mono);
         let _ = job;
-        crate::machine::reached!(self, "overdue jobs");
+        crate::state::reached!(self, "overdue jobs");
         let mut out = Out::default();
         self.enqueue(id, now, &mut out);
     }
@@ -526,7 +525,7 @@ impl Core {
                 self.line_up_all(&ids, now);
             }
         }
-        if old.order.contains(&order::OrderBy::Due) != self.uses_baseline() {
+        if old.order.contains(&OrderBy::Due) != self.uses_baseline() {
             self.rebuild_baseline(now);
         }
         let silence =
@@ -592,14 +591,8 @@ impl Core {
 
     fn take_record(&mut self, record: Record, now: Now) {
         match record {
-            Record::Job(mut job) => {
-                shrink(&mut job);
-                self.jobs.insert(job);
-            }
+            Record::Job(job) => self.jobs.insert(job),
             Record::Node(node) => {
-                if !node.info.can_suspend {
-                    self.unable.insert(node.id);
-                }
                 self.census.add(&node.info);
                 if let Some(old) = self.nodes.insert(node.id, crate::Node::new(*node, now.mono)) {
                     self.census.remove(&old.record.info);
@@ -642,7 +635,7 @@ impl Core {
             now.mono.after(Duration::from_millis(job.delay_ms).max(job.spec.too_early_by(now.unix_ms)));
         // What it remembers of nodes and of suspensions ends in time, as it would have without the
         // restart.
-        let hour = crate::suspend::HOUR_MS;
+        let hour = crate::time::HOUR_MS;
         let forgets = job.suspended_unix_ms.iter().map(|at| at.saturating_add(hour));
         for end in forgets.chain(job.avoid.values().copied()).filter(|end| *end > now.unix_ms) {
             let at = now.mono.after(Duration::from_millis(end - now.unix_ms));
@@ -705,7 +698,7 @@ impl Core {
         if array.is_none_or(|(first, _)| next.is_none_or(|next| next.array_or_id() != first)) {
             self.note_finished(id);
         }
-        if self.jobs.get(&id).is_some_and(crate::machine::is_busy) {
+        if self.jobs.get(&id).is_some_and(crate::state::is_busy) {
             self.active.insert(id);
         }
         self.watch_growth(id);
@@ -719,14 +712,4 @@ fn is_alone(job: &Job, policy: &Policy, now: Now) -> bool {
         || job.spec.names_nodes()
         || job.unstable >= policy.crash_loop
         || job.suspended_lately(now) >= policy.suspensions_per_hour as usize
-}
-
-/// The least that a job holds against its quota, whatever nodes it gets.
-pub(crate) fn least_held(spec: &JobSpec) -> Held {
-    let n = spec.nodes;
-    Held {
-        nodes: if spec.whole() { n } else { 0 },
-        gpus: spec.gpus_per_node.saturating_mul(n),
-        cores: spec.cores_per_node.saturating_mul(n),
-    }
 }

@@ -1,12 +1,14 @@
 //! Requeuing a job, and changing its specification after submission.
 
 use crate::dependencies::NewDependencies;
-use crate::event::{Answer, Now, Refusal};
+use crate::event::Answer;
 use crate::job::{EndCause, JobState, Stage};
 use crate::job_update::JobUpdate;
-use crate::machine::{Core, Out, planted, reached};
+use crate::refusal::Refusal;
 use crate::spec::JobSpec;
+use crate::state::{Core, Out, planted, reached};
 use crate::text::duration;
+use crate::time::Now;
 use firefly_types::JobId;
 use std::time::Duration;
 
@@ -48,7 +50,6 @@ impl Core {
                 job.requeue = true;
                 let suspend = job.attempt().and_then(|attempt| attempt.suspend.as_ref());
                 let reason = suspend.map(|suspend| format!("{}; {reason}", suspend.reason)).unwrap_or(reason);
-                // Not a cause of its own, which release 0.2.0 could not read.
                 self.begin_end(id, EndCause::Suspended, reason, now, out);
             }
             _ => {

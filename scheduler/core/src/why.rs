@@ -4,18 +4,18 @@
 //! of the queue, the block that keeps a queued job from starting, and the plan by which its nodes
 //! would come free.
 
-use crate::capacity::{Kept, Reach};
-use crate::event::Now;
+use crate::capacity::Kept;
 use crate::fit::Block;
 use crate::job::{Attempt, EndCause, Job, JobState, RankState};
-use crate::machine::{Core, planted};
 use crate::node::{Node, NodeState};
 use crate::preempt::Grip;
 use crate::quota::{self, Owner};
 use crate::reserve::Plan;
 use crate::restart::{Verdict, verdict};
 use crate::spec::After;
+use crate::state::{Core, planted};
 use crate::text::counted;
+use crate::time::Now;
 use firefly_types::{JobId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -372,7 +372,7 @@ impl Core {
         ));
         let mates = self.active.iter().filter_map(|j| self.jobs.get(j)).filter(|j| Owner::of(j) == owner);
         let mates = mates.map(|j| (j.entitled_held(), j.id)).collect();
-        let jobs = fewest(quota, held, crate::requests::least_held(&job.spec), mates);
+        let jobs = fewest(quota, held, crate::quota::least_held(&job.spec), mates);
         let latest = self.latest_end(&jobs, None, now);
         if self.policy.borrow && job.spec.suspendable {
             lines.push("it may also start over its quota, on idle nodes that support suspension".into());
@@ -569,7 +569,7 @@ impl Core {
         let ready: usize = self.capacity.in_service(group).map(|(_, nodes)| nodes).sum();
         let large: usize = self.capacity.large_enough(group, &each).values().sum();
         let free = if job.spec.whole() {
-            self.capacity.idle(group, &each, Reach { kept: Kept::Claimed, suspending: false })
+            self.capacity.idle(group, &each, Kept::Claimed)
         } else {
             self.capacity.with_room(group, &each)
         };
@@ -601,11 +601,8 @@ impl Core {
                     };
                     let not_for_it = match job.avoid.get(&id) {
                         _ if !job.spec.accepts_gpus_of(node) => "; it does not have the requested GPU type",
-                        _ if crate::features::Features::of(&job.spec)
-                            .missing_on(&node.record.info)
-                            .is_some() =>
-                        {
-                            "; its agent does not support the job's image, ports, pins or code snapshot"
+                        _ if job.spec.container.is_some() && !node.record.info.can_run_images => {
+                            "; its agent cannot run images"
                         }
                         _ if !job.spec.wants(node) => "; excluded by the job's node list",
                         _ if closing.contains(&id) => "; its maintenance begins before this job would end",
@@ -639,7 +636,7 @@ impl Core {
 
 /// The fewest of these holdings without which the quota covers `more`; none if all are too few.
 fn fewest(
-    quota: Option<&quota::Quota>,
+    quota: Option<&crate::policy::Quota>,
     mut held: quota::Held,
     more: quota::Held,
     mut mates: Vec<(quota::Held, JobId)>,

@@ -10,8 +10,7 @@ const LEAF_NODES: u32 = 20;
 const SPINE_LEAVES: u32 = 8;
 
 /// One node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// Pool of nodes of one kind; may be empty.
     #[serde(default)]
@@ -46,13 +45,9 @@ impl Machine {
             gpu_type: String::new(),
             group: self.group.clone(),
             place: Place { zone: self.zone.clone(), spine: self.spine.clone(), leaf: self.leaf.clone() },
-            can_suspend: true,
             can_run_images: true,
-            has_entrypoints: true,
-            has_pins: true,
             has_fencing: false,
             has_check_requests: false,
-            has_sessions: true,
             tmp_bytes: 0,
             machine: String::new(),
         }
