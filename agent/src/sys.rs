@@ -301,18 +301,6 @@ pub(crate) fn home_of(uid: u32) -> Option<String> {
     Some(firefly_types::account::name_and_home(uid)?.1)
 }
 
-/// The user ID of a name, by the system's name service.
-pub(crate) fn uid_of(name: &str) -> Option<u32> {
-    let name = std::ffi::CString::new(name).ok()?;
-    let (mut buffer, mut found) = (vec![0; 16 << 10], std::ptr::null_mut());
-    // SAFETY: the call writes only to locals, and gets the buffer's length.
-    unsafe {
-        let mut entry = std::mem::zeroed::<libc::passwd>();
-        libc::getpwnam_r(name.as_ptr(), &raw mut entry, buffer.as_mut_ptr(), buffer.len(), &raw mut found);
-        (!found.is_null()).then_some(entry.pw_uid)
-    }
-}
-
 /// Ends this process by a signal, as if nobody had listened for it. Returns only if that does not end processes.
 pub(crate) fn end_by(signal: i32) {
     // SAFETY: system calls on numbers.

@@ -1,7 +1,7 @@
 //! Whom a rank runs as.
 
 use crate::files::Prepare;
-use crate::sys::{self, Credentials};
+use crate::sys::Credentials;
 
 /// The user to change to; `None`: stay who we are.
 pub(crate) fn credentials(prepare: &Prepare) -> Result<Option<Credentials>, String> {
@@ -41,10 +41,16 @@ pub(crate) fn ids(prepare: &Prepare) -> (u32, u32) {
 /// Refuses a UID that is another person's on this node. UID 0 means root everywhere, and a name may be an alias.
 fn check_name(name: &str, uid: u32, node: u32) -> Result<(), String> {
     match firefly_types::account::user_name(uid) {
-        Some(owner) if uid != 0 && owner != name && sys::uid_of(name) != Some(uid) => Err(format!(
-            "cannot run the job as {name} with UID {uid}: on n{node}, that UID belongs to {owner}; \
+        Some(owner)
+            if uid != 0
+                && owner != name
+                && firefly_types::account::uid_and_gid(name).is_none_or(|(own, _)| own != uid) =>
+        {
+            Err(format!(
+                "cannot run the job as {name} with UID {uid}: on n{node}, that UID belongs to {owner}; \
              an administrator must give each user the same UID on all machines"
-        )),
+            ))
+        }
         _ => Ok(()),
     }
 }
@@ -55,7 +61,7 @@ mod tests {
 
     #[test]
     fn a_uid_of_another_name_is_refused() {
-        let nobody = sys::uid_of("nobody").unwrap();
+        let (nobody, _) = firefly_types::account::uid_and_gid("nobody").unwrap();
         for (name, uid) in [("nobody", nobody), ("no-account", 3_456_789), ("no-account", 0), ("root", 0)] {
             assert_eq!(check_name(name, uid, 2), Ok(()), "{name}");
         }

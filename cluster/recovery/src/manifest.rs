@@ -73,7 +73,9 @@ impl Manifest {
             let ask = async {
                 let mut scheduler = context.scheduler().await?;
                 let reply = scheduler.policy(PolicyRequest { reload: false }).await?;
-                roles.policy = serde_json::from_str(&reply.into_inner().policy)?;
+                let policy = reply.into_inner().policy;
+                roles.policy =
+                    firefly_types::migrate::policy(&mut serde_json::Deserializer::from_str(&policy))?;
                 let note = |job: Job, _: &_| {
                     if job.saved_step > 0 || !job.saved_path.is_empty() {
                         checkpoints.insert(job.job_id, (job.saved_step, job.saved_path));

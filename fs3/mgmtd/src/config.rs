@@ -32,7 +32,7 @@ pub struct MgmtdConfig {
 #[serde(deny_unknown_fields)]
 pub struct MgmtdSettings {
     /// Ids of the storage nodes that the cluster is created with. Chains are placed on them at the first
-    /// start, and a later change of this list is rejected. Use `ff fs node add` and `ff fs node remove` on a
+    /// start, and a later change of this list is rejected. Use `ff fs disk add` and `ff fs disk remove` on a
     /// running cluster. With an empty list, the file system grows by itself: each added disk gets its share of
     /// the chains and data.
     pub storage_nodes: Vec<NodeId>,

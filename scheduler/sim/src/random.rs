@@ -5,11 +5,7 @@ use rand_chacha::ChaCha8Rng;
 
 /// The stream `name` of a seed.
 pub(crate) fn stream(seed: u64, name: &str) -> ChaCha8Rng {
-    // FNV-1a: stable between versions, which std's hashers do not promise.
-    let hash = name
-        .bytes()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3));
-    ChaCha8Rng::seed_from_u64(seed ^ hash)
+    ChaCha8Rng::seed_from_u64(seed ^ firefly_types::hash::fnv1a(name.as_bytes()))
 }
 
 /// A number of 0..1 that belongs to `a` and `b`: the same in every policy's run.
