@@ -6,6 +6,7 @@
 
 #![allow(clippy::doc_markdown, reason = "generated items carry the .proto comments")]
 
+pub mod meta_compat;
 pub mod methods;
 mod pins;
 pub mod status;

@@ -25,9 +25,9 @@ pub static META: [&str; 0x40] = [
     "hold",
     "getbackup",
     "removetree",
-    "removenames",
+    "",
     "holdnames",
-    "listdata",
+    "",
     "adopt",
     "endsessions",
     "accessed",
@@ -42,7 +42,7 @@ pub static META: [&str; 0x40] = [
     "lock_find",
     "lock_leave",
     "listquotas",
-    "room",
+    "",
     "numbers",
     "newfile",
     "clone",
@@ -162,7 +162,7 @@ pub fn meta_name(number: u16) -> &'static str {
     name.copied().unwrap_or("unknown method")
 }
 
-/// Namespace.
+/// Namespace. The numbers 0x0116, 0x0118 and 0x0127 are reserved.
 pub mod meta {
     pub const LOOKUP: u16 = 0x0101;
     pub const GET_ATTR: u16 = 0x0102;
@@ -185,9 +185,7 @@ pub mod meta {
     pub const HOLD: u16 = 0x0113;
     pub const GET_BACKUP: u16 = 0x0114;
     pub const REMOVE_TREE: u16 = 0x0115;
-    pub const REMOVE_NAMES: u16 = 0x0116;
     pub const HOLD_NAMES: u16 = 0x0117;
-    pub const LIST_DATA: u16 = 0x0118;
     pub const ADOPT: u16 = 0x0119;
     pub const END_SESSIONS: u16 = 0x011a;
     pub const ACCESSED: u16 = 0x011b;
@@ -197,7 +195,6 @@ pub mod meta {
     pub const SET_QUOTA: u16 = 0x011f;
     // Locks have the numbers between.
     pub const LIST_QUOTAS: u16 = 0x0126;
-    pub const ROOM: u16 = 0x0127;
     pub const NUMBERS: u16 = 0x0128;
     pub const NEW_FILE: u16 = 0x0129;
     pub const CLONE: u16 = 0x012a;

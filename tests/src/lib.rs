@@ -16,6 +16,7 @@ pub mod programs;
 pub mod rig;
 pub mod servers;
 pub mod space;
+mod storage_reader;
 mod wait;
 
 pub use wait::{WAIT_TIMEOUT, advances, eventually, eventually_within, observe};

@@ -2,8 +2,10 @@
 //! past every cache, and note what was asked and answered when.
 
 use crate::history::{Did, History, Operation};
+use crate::storage_reader;
 use firefly_net::Identity;
 use firefly_types::ErrorKind;
+use fs3_chunks::ChunkClient;
 use fs3_client::{ClientOptions, Credentials, Durability, File, FileRange, Fs3, OpenMode};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -53,6 +55,12 @@ fn note(
         let tag = if torn { u64::MAX } else { tag };
         history.add((file, first + i), Operation { did: Did::Read(tag), start, end: Some(end) });
     }
+}
+
+/// A file, the first cell and the number of cells for one operation.
+fn pick_cells(rng: &mut ChaCha8Rng) -> (usize, usize, usize) {
+    let (file, first) = (rng.random_range(0..FILES), rng.random_range(0..CELLS));
+    (file, first, rng.random_range(1..=MOST).min(CELLS - first))
 }
 
 /// What the clients share.
@@ -108,11 +116,7 @@ impl Plan {
     }
 
     async fn connect(&self) -> Arc<Fs3> {
-        // What servers promise must hold without a client that stops by itself when it is cut off.
-        let options = ClientOptions {
-            leases: false,
-            ..ClientOptions::new(self.manager.clone(), self.identity.clone())
-        };
+        let options = ClientOptions::new(self.manager.clone(), self.identity.clone());
         Fs3::connect(options).await.expect("a client connects before anything is broken")
     }
 
@@ -123,7 +127,7 @@ impl Plan {
             fs.mkdir(&ROOT, fs3_client::ROOT, DIRECTORY.as_bytes(), 0o755).await.expect("mkdir succeeds");
         fs.setxattr(&ROOT, directory.inode_id, b"fs3.layout", LAYOUT, 0).await.expect("the layout is valid");
         for file in 0..FILES {
-            let made = fs.create_path(&ROOT, &Self::path(file), 0o644).await.expect("a file");
+            let made = fs.create_at(&ROOT, Self::path(file).as_bytes(), 0o644).await.expect("a file");
             made.extend((CELLS * CELL) as u64).await.expect("its length");
             made.close().await.expect("closing it");
         }
@@ -133,7 +137,7 @@ impl Plan {
     async fn open(&self, fs: &Arc<Fs3>) -> Vec<File> {
         let mut files = Vec::new();
         for file in 0..FILES {
-            let inode = fs.stat_path(&ROOT, &Self::path(file), true).await.expect("it is there");
+            let inode = fs.resolve(&ROOT, Self::path(file).as_bytes(), true).await.expect("it is there");
             let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
             files.push(fs.open(&ROOT, inode.inode_id, mode).await.expect("it opens").1);
         }
@@ -157,6 +161,40 @@ impl Plan {
         history
     }
 
+    /// As [`Plan::run`] for a client that only reads, and goes on when it is cut off from the metadata server.
+    pub async fn run_reader(self: Arc<Self>, client: u64, workers: u64) -> History {
+        let (fs, mut files) = (self.connect().await, Vec::new());
+        for file in 0..FILES {
+            files.push(fs.resolve(&ROOT, Self::path(file).as_bytes(), true).await.expect("it is there"));
+        }
+        fs.shutdown().await.expect("a shutdown");
+        let storage = ChunkClient::connect(&self.manager, self.identity.clone()).await;
+        let storage = storage.expect("a client connects before anything is broken");
+        self.ready.fetch_add(1, Ordering::Relaxed);
+        let work = async |worker: u64| {
+            let mut rng = ChaCha8Rng::seed_from_u64(self.seed ^ (client << 32 | worker << 16));
+            let mut history = History::default();
+            while !self.stop.load(Ordering::Relaxed) {
+                let (file, first, count) = pick_cells(&mut rng);
+                let start = self.now();
+                let read = storage_reader::read(&storage, &files[file], (first * CELL) as u64, count * CELL);
+                // A read that is given up has no effect, so it is not recorded.
+                if let Ok(Ok(data)) = tokio::time::timeout(READER, read).await {
+                    note(&data, (file, first, count), (start, self.now()), &mut history);
+                    self.answered.fetch_add(1, Ordering::Relaxed);
+                } else {
+                    self.failed.fetch_add(1, Ordering::Relaxed);
+                }
+            }
+            history
+        };
+        let mut history = History::default();
+        for lane in futures::future::join_all((0..workers).map(work)).await {
+            history.merge(lane);
+        }
+        history
+    }
+
     async fn work(
         self: Arc<Self>,
         fs: Arc<Fs3>,
@@ -166,18 +204,11 @@ impl Plan {
     ) -> History {
         let mut history = History::default();
         while !self.stop.load(Ordering::Relaxed) {
-            let file = rng.random_range(0..FILES);
-            let first = rng.random_range(0..CELLS);
-            let count = rng.random_range(1..=MOST).min(CELLS - first);
+            let (file, first, count) = pick_cells(&mut rng);
             let is_fine = match rng.random_range(0..10) < writes {
                 true => self.write(&files, file, first, count, &mut history).await,
-                false if writes > 0 && rng.random_bool(0.2) => {
+                false if rng.random_bool(0.2) => {
                     self.read_together(&fs, &files, &mut rng, &mut history).await
-                }
-                false if writes == 0 => {
-                    let read = self.read(&files, file, first, count, &mut history);
-                    // Nothing is noted of a read that is given up: it has no effect.
-                    tokio::time::timeout(READER, read).await.unwrap_or(false)
                 }
                 false => self.read(&files, file, first, count, &mut history).await,
             };
@@ -273,7 +304,7 @@ impl Plan {
     /// in, and how many pieces were refused.
     pub async fn fill_disks(&self, most: u64) -> (u64, u64) {
         let fs = self.connect().await;
-        let file = fs.create_path(&ROOT, BALLAST, 0o644).await.expect("a file");
+        let file = fs.create_at(&ROOT, BALLAST.as_bytes(), 0o644).await.expect("a file");
         let piece = vec![1; 1 << 20];
         let (mut offset, mut written, mut refused, mut in_all) = (0, 0, 0, 0);
         // The chunks of a file go round its chains, and not all are full at the same time.
@@ -295,7 +326,7 @@ impl Plan {
     /// Takes back [`Plan::fill_disks`].
     pub async fn give_room(&self) {
         let fs = self.connect().await;
-        fs.remove_path(&ROOT, BALLAST, false).await.expect("removing a file from a full cluster");
+        fs.remove_at(&ROOT, BALLAST.as_bytes(), false).await.expect("removing a file from a full cluster");
         fs.shutdown().await.expect("a shutdown");
     }
 

@@ -93,6 +93,11 @@ impl ChunkClient {
         Ok(Self { io, session, stats, _stop: guard })
     }
 
+    /// As [`ChunkIo::read`].
+    pub async fn read(&self, wanted: &crate::chunkio::Wanted) -> Result<firefly_net::Buf, FsError> {
+        self.io.read(wanted).await
+    }
+
     /// Removes every chunk of `data_id`'s `generation` with index >= `from_index`, on every chain
     /// of its layout. Safe to repeat. Returns how many chunks it removed. Nobody may write that generation
     /// again: a late copy of a request would remove what was written.

@@ -47,10 +47,6 @@ pub struct ClientOptions {
     /// that costs as much as two of them. Less in tests of what it does then.
     #[doc(hidden)]
     pub holds_after: u32,
-    /// Whether the client answers recalls. Always true outside tests of what servers promise clients of the first
-    /// release, which go on while the meta server is away.
-    #[doc(hidden)]
-    pub leases: bool,
     /// Whether payload checksums of reads are compared. Always true outside negative tests.
     #[doc(hidden)]
     pub verify_reads: bool,
@@ -75,7 +71,6 @@ impl ClientOptions {
             publish_every: Duration::from_secs(1),
             attempt: (0, 0),
             holds_after: 16,
-            leases: true,
             verify_reads: true,
         }
     }

@@ -13,12 +13,13 @@ use crate::{ClientOptions, Credentials, FsError};
 use firefly_control::Session;
 use firefly_net::Call;
 use firefly_proto::meta::{Caller, ChangeTrailer, Inode, RecalledReply, RecalledRequest};
+use firefly_proto::meta_compat;
 use firefly_proto::methods::meta as method;
 use firefly_types::lock;
 use futures::future::BoxFuture;
 use prost::Message;
 use prost::bytes::Bytes;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -64,7 +65,6 @@ pub(crate) struct Connection {
     fixed: Option<String>,
     /// The server that replied last, and the first one in the routing table at that time.
     answered: Mutex<(String, String)>,
-    answers_recalls: AtomicBool,
 }
 
 /// The inode of a reply that must have one.
@@ -94,7 +94,6 @@ impl Connection {
             routing,
             fixed: options.meta.clone(),
             answered: Mutex::default(),
-            answers_recalls: AtomicBool::new(options.leases),
             stats,
         }
     }
@@ -122,25 +121,14 @@ impl Connection {
             trace_id: rand::random(),
             attempt_epoch: self.session.attempt.0,
             job_id: self.session.attempt.1,
-            leases: self.answers_recalls(),
-            shares: true,
-            renews: true,
             fence_serial: self.fences.serial.load(Ordering::Acquire),
+            ..meta_compat::caller()
         }
     }
 
     /// The caller of one step in a batch. Only its credentials count.
     pub(crate) fn step_caller(&self, who: &Credentials) -> Caller {
         Caller { trace_id: 0, fence_serial: 0, ..self.caller(who, (0, 1)) }
-    }
-
-    pub(crate) fn answers_recalls(&self) -> bool {
-        self.answers_recalls.load(Ordering::Relaxed)
-    }
-
-    /// Tells servers not to wait for this client, also those that grant leases later.
-    pub(crate) fn ignore_recalls(&self) {
-        self.answers_recalls.store(false, Ordering::Relaxed);
     }
 
     /// Acknowledges recalls, and names files that are open without the server's knowledge.

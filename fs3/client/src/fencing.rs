@@ -178,8 +178,6 @@ async fn check(
             unflushed: unflushed.iter().copied().collect(),
         };
         match shared.meta.connection.ask("checking job attempts", method::CHECK_ATTEMPTS, request).await {
-            // A server of 0.4.0 has no fences.
-            Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(CheckAttemptsReply::default()),
             // An attempt can start and be fenced while the request waits in an outage.
             Ok(_) if !list()?.is_subset(&asked) => {}
             reply => return reply,

@@ -483,8 +483,7 @@ impl File {
         let inode = &self.inode;
         // During a flush, the next open of a log would find neither cached attributes nor a session to reuse.
         let is_log = inode.reopens.load(Ordering::Relaxed) > 1;
-        // Without leases, other nodes would not see the data.
-        if is_log || inode.shared.leases.is_disabled() || inode.pending_zeros.bytes() > 0 {
+        if is_log || inode.pending_zeros.bytes() > 0 {
             return self.flush().await;
         }
         let needs_flush = self.writes && inode.has_dirty() || inode.has_pending_create();
@@ -504,7 +503,7 @@ impl File {
 
     /// Whether a recall was acknowledged since [`File::find_end`]. A snapshot or a clone may then have frozen the data.
     fn was_stopped(&self) -> bool {
-        !self.inode.shared.leases.is_disabled() && self.inode.state().lease.is_revoked()
+        self.inode.state().lease.is_revoked()
     }
 
     /// Makes `offset .. offset + len` read as zeros, and extends the file unless `keep_size`.
@@ -600,31 +599,28 @@ async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<
         }
         let news = inode.state().dirty_attrs();
         let asked = inode.shared.leases.stamp();
-        if !inode.shared.leases.is_disabled() && (!writes || news.is_empty()) {
+        if !writes || news.is_empty() {
             let is_reusable = writes && inode.reopens.load(Ordering::Relaxed) > 0;
             inode.shared.meta.deferred_closes.add(inode.id, session, is_reusable.then(|| inode.clone() as _));
             break;
         }
-        if writes && !inode.may_commit(&news).await? {
+        if !inode.may_commit(&news).await? {
             continue;
         }
         let request = |caller| CloseRequest {
             caller: Some(caller),
             inode_id: inode.id,
             session,
-            length: news.length.filter(|_| writes),
-            mtime: news.mtime.filter(|_| writes),
+            length: news.length,
+            mtime: news.mtime,
             ctime: news.ctime,
             truncate_version: Some(news.truncate_version),
-            tail: news.tail && writes,
+            tail: news.tail,
             made_holes: inode.made_holes.load(Ordering::Relaxed),
-            small: news.small().filter(|_| writes),
-            filled: writes.then(|| to_wire(&news.filled)),
+            small: news.small(),
+            filled: Some(to_wire(&news.filled)),
         };
         let reply: Result<CloseReply, FsError> = inode.change("closing a file", method::CLOSE, request).await;
-        if !writes {
-            return reply.map(drop);
-        }
         let reply = match reply {
             Err(error) => {
                 inode.refused(&news, &error);
@@ -650,7 +646,7 @@ async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<
     }
     let mut state = inode.state();
     if inode.writers.load(Ordering::Acquire) == 0 && !state.has_dirty() {
-        // Without a write session, a mount of an older release could punch these ranges unnoticed.
+        // Everything is committed, so the server's hole map alone says what storage must have.
         state.filled.truncate(0);
     }
     Ok(())

@@ -526,7 +526,6 @@ impl Fs3 {
             self.shared.meta.cache.end_privacy(id);
             let (ids, stamp) = ([id], self.shared.meta.cache.stamp());
             let scope = if brief { Scope::Nothing } else { Scope::Inodes(&ids) };
-            // A brief open changes nothing, but servers of the release before do not know it.
             let send = || {
                 self.shared.meta.change::<_, OpenReply>(&what, method::OPEN, (who, scope), |caller| {
                     OpenRequest {
@@ -596,7 +595,7 @@ impl Fs3 {
     /// A program reads the file `attr`: within a second or two it gets a new access time, if it is due by the rules of
     /// `relatime`.
     pub fn accessed(&self, attr: &Inode) {
-        if !self.shared.leases.is_disabled() && !is_read_only(attr.inode_id) {
+        if !is_read_only(attr.inode_id) {
             self.shared.atimes.record(attr);
         }
     }

@@ -38,7 +38,6 @@ pub struct ClientState {
     /// Inodes that may be leased. A new metadata leader asks for them.
     #[prost(uint64, repeated, tag = "6")]
     leased: Vec<u64>,
-    /// Release 0.3.0 has none.
     #[prost(message, optional, tag = "7")]
     fence: Option<FenceState>,
 }
@@ -69,11 +68,6 @@ struct Failure {
 }
 
 impl Fs3 {
-    /// Whether the metadata server grants and recalls leases. A handover requires that.
-    pub fn has_leases(&self) -> bool {
-        !self.shared.leases.is_disabled()
-    }
-
     /// Sends the servers all state that only this process has. Not cancellation-safe.
     pub async fn flush_for_handover(&self) -> Result<(), FsError> {
         let shared = &self.shared;
@@ -188,7 +182,7 @@ impl Successor {
 
     /// Restores a file handle of the old process.
     pub fn file(&self, state: &FileState) -> Result<File, FsError> {
-        // Version 0 makes the server's first reply replace the attributes. An older release may not
+        // Version 0 makes the server's first reply replace the attributes. The old process may not
         // have known all their fields.
         let inode = self.fs.shared.opened(&Inode { version: 0, ..(*state.attr).clone() })?;
         let file = File::new(inode, Hold::Session(state.session), state.writes);

@@ -129,7 +129,7 @@ impl OpenInode {
             return state.update_inline(attr);
         }
         if attr.truncate_version != state.attr.truncate_version {
-            if self.quiet.load(Ordering::Acquire) || leases.is_disabled() || !state.has_dirty() {
+            if self.quiet.load(Ordering::Acquire) || !state.has_dirty() {
                 state.forget_lengths();
             } else if !leases.is_active() {
                 drop(state);
@@ -173,7 +173,7 @@ impl OpenInode {
             }
             let gate = cancellable(self.gate.read()).await?;
             let lease = self.state().lease;
-            if leases.is_disabled() || lease.is_writable() || (!write && lease.is_cached()) {
+            if lease.is_writable() || (!write && lease.is_cached()) {
                 return Ok((gate, Access::Cached));
             }
             if write && lease.is_direct() {
@@ -252,7 +252,7 @@ impl OpenInode {
     /// Whether a write may be buffered without asking anybody.
     pub(crate) fn may_buffer(&self) -> bool {
         let leases = &self.shared.leases;
-        leases.is_disabled() || (leases.is_active() && self.state().lease.is_writable())
+        leases.is_active() && self.state().lease.is_writable()
     }
 
     /// Whether a write there needs no decision where the file's data are to lie.
@@ -569,7 +569,7 @@ impl OpenInode {
             self.learn(attr);
             return Ok(true);
         }
-        if attr.truncate_version != news.truncate_version && !self.shared.leases.is_disabled() {
+        if attr.truncate_version != news.truncate_version {
             drop(state);
             self.learn(attr);
             state = self.state();

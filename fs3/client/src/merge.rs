@@ -74,7 +74,7 @@ impl File {
     /// The result of [`File::revalidate`] if it needs no request. Otherwise false.
     pub fn is_leased(&self) -> bool {
         let leases = &self.inode.shared.leases;
-        leases.is_disabled() || (leases.is_active() && self.inode.state().lease.is_cached())
+        leases.is_active() && self.inode.state().lease.is_cached()
     }
 
     /// Stores the changes of these pages, which are sorted. It never extends the file. Each handle reports a failure.

@@ -1,6 +1,4 @@
 //! Operations by path. Programs use them through `fs3-vfs`, which adds the operation and the path to errors.
-//!
-//! The methods that take a `&str` are the interface of release 0.1.0. They forward to those that take bytes.
 
 use crate::{Credentials, Durability, Entry, File, Fs3, FsError, Inode, InodeKind, OpenMode, ROOT, SetAttr};
 use firefly_types::ErrorKind;
@@ -234,6 +232,20 @@ impl Fs3 {
         }
     }
 
+    /// Creates or truncates the file at `path`, and opens it for writing.
+    pub async fn create_at(&self, who: &Credentials, path: &[u8], mode: u32) -> Result<File, FsError> {
+        let (parent, name) = self.locate(who, path).await?;
+        let open = OpenMode { write: true, truncate: true, ..OpenMode::default() };
+        Ok(self.create(who, parent.inode_id, name, mode, false, open).await?.1)
+    }
+
+    /// Writes the whole file at `path` in place.
+    pub async fn write_all(&self, who: &Credentials, path: &[u8], data: &[u8]) -> Result<(), FsError> {
+        let file = self.create_at(who, path, 0o644).await?;
+        file.write_at(0, data, Durability::Buffered).await?;
+        file.close().await
+    }
+
     /// Reads the whole file at `path`.
     pub async fn read_all(&self, who: &Credentials, path: &[u8]) -> Result<Vec<u8>, FsError> {
         let (file, mut contents) = (self.open_at(who, path, OpenMode::default()).await?, Vec::new());
@@ -268,8 +280,8 @@ impl Fs3 {
         id: u64,
     ) -> Result<u64, FsError> {
         match self.remove_tree(who, parent, name).await {
-            // The server is of the release before, or one may take its place; or there are very many directories.
-            Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::TooLarge) => {}
+            // The tree has very many directories.
+            Err(error) if error.kind() == ErrorKind::TooLarge => {}
             removed => return removed,
         }
         // Depth first without recursion: a directory is met twice, before and after its content.
@@ -292,63 +304,5 @@ impl Fs3 {
             }
         }
         Ok(removed)
-    }
-}
-
-impl Fs3 {
-    /// As [`Fs3::resolve`].
-    pub async fn stat_path(&self, who: &Credentials, path: &str, follow: bool) -> Result<Inode, FsError> {
-        self.resolve(who, path.as_bytes(), follow).await.map_err(|error| about(path, error))
-    }
-
-    /// As [`Fs3::locate`].
-    pub async fn parent_of<'a>(&self, who: &Credentials, path: &'a str) -> Result<(Inode, &'a str), FsError> {
-        let (parent, name) = self.locate(who, path.as_bytes()).await.map_err(|error| about(path, error))?;
-        Ok((parent, str::from_utf8(name).expect("a part of `path` between slashes")))
-    }
-
-    /// As [`Fs3::list_inode`].
-    pub async fn list(&self, who: &Credentials, path: &str) -> Result<Vec<Entry>, FsError> {
-        let id =
-            self.resolve_directory(who, path.as_bytes()).await.map_err(|error| about(path, error))?.inode_id;
-        self.list_inode(who, id).await.map_err(|error| about(path, error))
-    }
-
-    /// As [`Fs3::create_dirs`], but a file at `path` gives [`ErrorKind::NotDirectory`].
-    pub async fn mkdir_all(&self, who: &Credentials, path: &str, mode: u32) -> Result<Inode, FsError> {
-        self.create_dirs(who, path.as_bytes(), mode).await.map_err(|error| match error.kind() {
-            ErrorKind::AlreadyExists => about(path, plain(ErrorKind::NotDirectory)),
-            _ => about(path, error),
-        })
-    }
-
-    /// As [`Fs3::create`]: creates or truncates a file, and opens it for writing.
-    pub async fn create_path(&self, who: &Credentials, path: &str, mode: u32) -> Result<File, FsError> {
-        let (parent, name) = self.parent_of(who, path).await?;
-        let open = OpenMode { write: true, truncate: true, ..OpenMode::default() };
-        let created = self.create(who, parent.inode_id, name.as_bytes(), mode, false, open).await;
-        Ok(created.map_err(|error| about(path, error))?.1)
-    }
-
-    /// As [`Fs3::open_at`], for reading.
-    pub async fn open_path(&self, who: &Credentials, path: &str) -> Result<File, FsError> {
-        self.open_at(who, path.as_bytes(), OpenMode::default()).await.map_err(|error| about(path, error))
-    }
-
-    /// Writes a whole file in place.
-    pub async fn write_file(&self, who: &Credentials, path: &str, data: &[u8]) -> Result<(), FsError> {
-        let file = self.create_path(who, path, 0o644).await?;
-        file.write_at(0, data, Durability::Buffered).await?;
-        file.close().await
-    }
-
-    /// As [`Fs3::read_all`].
-    pub async fn read_file(&self, who: &Credentials, path: &str) -> Result<Vec<u8>, FsError> {
-        self.read_all(who, path.as_bytes()).await.map_err(|error| about(path, error))
-    }
-
-    /// As [`Fs3::remove_at`].
-    pub async fn remove_path(&self, who: &Credentials, path: &str, recursive: bool) -> Result<u64, FsError> {
-        self.remove_at(who, path.as_bytes(), recursive).await.map_err(|error| about(path, error))
     }
 }

@@ -264,9 +264,6 @@ impl File {
                     self.plan_steps(&mut plan, &mut state.blocks, length, next, &share)?;
                 }
             }
-            if shared.leases.is_disabled() {
-                state.blocks.end_retention();
-            }
         }
         Ok(Some((plan, reading)))
     }

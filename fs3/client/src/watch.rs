@@ -6,6 +6,7 @@ use crate::lease::poll::{PendingAcks, poll};
 use crate::parallel::all;
 use crate::shared::Shared;
 use firefly_proto::meta::{GetAttrRequest, QuotaRecall, Recall, WatchReply, WatchRequest};
+use firefly_proto::meta_compat;
 use firefly_types::{Backoff, ErrorKind};
 use futures::FutureExt;
 use std::sync::atomic::Ordering;
@@ -15,37 +16,28 @@ use tokio_util::sync::CancellationToken;
 
 /// Polls the metadata server once, so that the client is active from the start. Returns the server's instance.
 pub(crate) async fn begin(shared: &Shared) -> Result<u64, FsError> {
-    let connection = &shared.meta.connection;
-    if shared.options.leases {
-        match poll(connection, WatchRequest::default()).await {
-            Ok((sent, reply)) => {
-                apply_limits(shared, &reply);
-                shared.meta.cache.renew(sent, &reply);
-                shared.leases.renew(sent, &reply);
-                return Ok(reply.instance);
-            }
-            Err(error) if error.kind() == ErrorKind::Unsupported => connection.ignore_recalls(),
-            Err(error) => return Err(error),
-        }
+    let (sent, reply) = poll(&shared.meta.connection, WatchRequest::default()).await?;
+    if !meta_compat::is_supported_server(&reply) {
+        let why = "cannot use the file system, because an earlier upgrade of the cluster is unfinished; run \
+                   `ff upgrade finish` with the release that the servers run";
+        return Err(FsError::invalid(ErrorKind::Unsupported, why));
     }
-    shared.leases.disable();
-    Ok(0)
+    apply_limits(shared, &reply);
+    shared.meta.cache.renew(sent, &reply);
+    shared.leases.renew(sent, &reply);
+    Ok(reply.instance)
 }
 
 fn apply_limits(shared: &Shared, reply: &WatchReply) {
     shared.reservations.set_has_quotas(reply.has_quotas);
     shared.space_grant.renew(reply);
-    shared.meta.delegations.set_enabled(reply.has_batches);
 }
 
 /// Polls for recalls and handles them until `stop`. `instance` identifies the server that
 /// granted the leases.
 pub(crate) async fn run(shared: Weak<Shared>, mut instance: u64, stop: CancellationToken) {
     // Hold no strong reference, so that the client ends with its last user.
-    let meta = match shared.upgrade() {
-        Some(shared) if !shared.leases.is_disabled() => shared.meta.clone(),
-        _ => return,
-    };
+    let Some(meta) = shared.upgrade().map(|shared| shared.meta.clone()) else { return };
     let acks = Arc::new(PendingAcks::default());
     tokio::spawn({
         let (acks, meta, stop) = (acks.clone(), meta.clone(), stop.clone());

@@ -52,7 +52,7 @@ impl Drop for TargetGuard {
 enum StaleMount {
     /// Mount on top of it. A running container follows its own copy of the stale mount, so only this reaches it.
     Cover,
-    /// Unmount it first. This is for a mount that may be a peer of other volumes, as those of release 0.2.0 are: a
+    /// Unmount it first. This is for a mount that may be a peer of other volumes, as all are before Linux 5.12: a
     /// mount on top would reach their containers too.
     Unmount,
 }

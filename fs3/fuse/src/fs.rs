@@ -81,15 +81,9 @@ pub(crate) struct Core {
 }
 
 impl Core {
-    /// `has_locks`: the cluster has file locks.
-    pub(crate) fn new(
-        fs: Arc<Fs3>,
-        runtime: tokio::runtime::Handle,
-        options: MountOptions,
-        has_locks: bool,
-    ) -> Self {
+    pub(crate) fn new(fs: Arc<Fs3>, runtime: tokio::runtime::Handle, options: MountOptions) -> Self {
         Self {
-            locks: FileLocks::new(has_locks),
+            locks: FileLocks::default(),
             ranks: Ranks::new(fs.clone()),
             fs,
             options,
@@ -302,20 +296,18 @@ impl Filesystem for Core {
         }
         let maps_direct = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
         self.maps_direct.store(maps_direct, Ordering::Relaxed);
-        if self.locks.is_cluster_wide()
-            && let Err(missing) =
-                config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS)
+        if let Err(missing) =
+            config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS)
         {
             tracing::warn!(
                 ?missing,
                 "the kernel does not forward file locks to FUSE; locks apply only on this node"
             );
         }
-        // Without leases nobody would say that another node has changed a list.
         let mut lists = InitFlags::FUSE_DONT_MASK;
         // This flag implies `default_permissions`. Without it, the kernel passes ACLs through.
         lists.set(InitFlags::FUSE_POSIX_ACL, !self.fs.has_fixed_user());
-        let has_lists = self.locks.is_cluster_wide() && config.add_capabilities(lists).is_ok();
+        let has_lists = config.add_capabilities(lists).is_ok();
         self.has_lists.store(has_lists, Ordering::Relaxed);
         config.set_max_write(MOST_IO);
         config.set_max_readahead(MOST_IO);

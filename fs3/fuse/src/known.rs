@@ -95,9 +95,7 @@ pub(crate) struct KnownState {
     inode: u64,
     #[prost(message, optional, tag = "2")]
     attributes: Option<Told>,
-    /// Always set. It makes a process of 0.2.0 drop the pages when it sees another version.
-    #[prost(bool, tag = "3")]
-    recalled: bool,
+    // Tag 3 is reserved.
     #[prost(message, repeated, tag = "4")]
     names: Vec<Believed>,
     #[prost(message, optional, boxed, tag = "5")]
@@ -284,7 +282,6 @@ impl Known {
                 attributes: entry
                     .attributes
                     .map(|(sent, shown)| told((self.pages.version(*inode).unwrap_or(sent), shown))),
-                recalled: true,
                 names,
                 directory: entry.directory.clone(),
             })

@@ -18,8 +18,6 @@ const MAX_NAMES_AFTER_REWIND: usize = 1 << 20;
 /// The cursors of a handle, numbered in the order of their first appearance.
 #[derive(Default)]
 struct Cursors {
-    /// The number of earlier names that a mount of 0.4.0 or older has listed before a handover.
-    skipped: u64,
     bytes: Vec<u8>,
     ends: Vec<usize>,
     /// The indices from the first cursor that was out of order. A first pass is sorted, and needs none.
@@ -33,11 +31,11 @@ impl Cursors {
 
     /// The highest offset so far.
     fn last_offset(&self) -> u64 {
-        START + self.skipped + self.ends.len() as u64
+        START + self.ends.len() as u64
     }
 
     fn get(&self, offset: u64) -> Option<&[u8]> {
-        let index = offset.checked_sub(START + self.skipped + 1).filter(|_| offset <= self.last_offset())?;
+        let index = offset.checked_sub(START + 1).filter(|_| offset <= self.last_offset())?;
         Some(self.at(index as usize))
     }
 
@@ -59,7 +57,7 @@ impl Cursors {
         let count = self.ends.len();
         if !self.unsorted.is_empty() || (count > 0 && cursor <= self.at(count - 1)) {
             if let Some(index) = self.find(cursor) {
-                return START + self.skipped + 1 + index as u64;
+                return START + 1 + index as u64;
             }
             self.unsorted.insert(cursor.to_vec(), count);
         }
@@ -102,7 +100,7 @@ pub(crate) struct Listing<'a> {
 impl Listed {
     pub(crate) fn rewind(&mut self) {
         self.drop_page();
-        if self.cursors.skipped > 0 || self.cursors.ends.len() > MAX_NAMES_AFTER_REWIND {
+        if self.cursors.ends.len() > MAX_NAMES_AFTER_REWIND {
             self.cursors = Cursors::default();
         }
     }
@@ -125,12 +123,9 @@ impl Listed {
     }
 
     /// The offset and the cursor of the page to fetch next. `None`: [`Self::from`] can answer.
-    pub(crate) fn missing_page(&mut self, offset: u64) -> Option<(u64, Vec<u8>)> {
+    pub(crate) fn missing_page(&self, offset: u64) -> Option<(u64, Vec<u8>)> {
         if self.after(offset).is_some_and(|rest| self.is_last || !rest.is_empty()) {
             return None;
-        }
-        if self.cursors.skipped > 0 && offset <= START + self.cursors.skipped {
-            self.rewind();
         }
         let start = match self.entries.last() {
             _ if offset <= self.cursors.last_offset() => offset.max(START),
@@ -170,23 +165,22 @@ impl Listed {
         ListedState {
             first: self.start.saturating_sub(START),
             entries: self.entries.iter().map(|(entry, _)| Entry { inode: None, ..entry.clone() }).collect(),
-            before: cursors.get(self.start).unwrap_or_default().to_vec(),
-            begun: Vec::new(),
             end: self.is_last,
             parent: self.parent,
             cursors: (0..cursors.ends.len()).map(|index| cursors.at(index).to_vec()).collect(),
-            skipped: cursors.skipped,
+            skipped: 0,
         }
     }
 
     /// `None`: the state is invalid.
     pub(crate) fn from_state(state: ListedState) -> Option<Self> {
-        let ListedState { first, entries, before, end, parent, mut cursors, mut skipped, .. } = state;
-        i64::try_from(first.max(skipped)).ok()?;
-        if cursors.is_empty() && first > 0 {
-            (cursors, skipped) = (vec![before], first - 1);
+        let ListedState { first, entries, end, parent, cursors, skipped } = state;
+        i64::try_from(first).ok()?;
+        let mut listed = Self::default();
+        if skipped > 0 {
+            // Its offsets are then found by counting, like those of another handle.
+            return Some(Self { parent, ..listed });
         }
-        let mut listed = Self { cursors: Cursors { skipped, ..Cursors::default() }, ..Self::default() };
         for cursor in &cursors {
             listed.cursors.insert(cursor);
         }
@@ -202,27 +196,16 @@ pub(crate) struct ListedState {
     first: u64,
     #[prost(message, repeated, tag = "2")]
     entries: Vec<Entry>,
-    #[prost(bytes, tag = "3")]
-    before: Vec<u8>,
-    /// The starts of earlier pages. Only mounts up to 0.4.0 use them.
-    #[prost(message, repeated, tag = "4")]
-    begun: Vec<Begun>,
+    // Tags 3 and 4 are reserved.
     #[prost(bool, tag = "5")]
     end: bool,
     #[prost(uint64, tag = "6")]
     parent: u64,
     #[prost(bytes, repeated, tag = "7")]
     cursors: Vec<Vec<u8>>,
+    /// The number of names before `cursors`. Only a process of 0.5.0 can have lost some, in an earlier handover.
     #[prost(uint64, tag = "8")]
     skipped: u64,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct Begun {
-    #[prost(uint64, tag = "1")]
-    first: u64,
-    #[prost(bytes, tag = "2")]
-    cursor: Vec<u8>,
 }
 
 #[cfg(test)]
@@ -274,15 +257,16 @@ mod tests {
     }
 
     #[test]
-    fn offsets_of_another_handle_or_an_older_mount_are_counted() {
+    fn offsets_of_another_handle_or_without_cursors_are_counted() {
         let (mut names, mut listed) = ((1..=20).collect(), Listed::default());
         assert_eq!(read(&mut listed, &names, START + 10), Some((11, START + 11)));
         let dots: Vec<_> = listed.from(5, 0).map(|listing| (listing.id, listing.next)).collect();
         assert_eq!(dots, [(5, 1), (7, 2)]);
         assert!(Listed::from_state(ListedState { first: u64::MAX, ..listed.state() }).is_none());
-        listed = Listed::from_state(ListedState { cursors: Vec::new(), ..listed.state() }).unwrap();
-        names.remove(&8);
+        listed =
+            Listed::from_state(ListedState { cursors: Vec::new(), skipped: 8, ..listed.state() }).unwrap();
         assert_eq!(read(&mut listed, &names, START + 12), Some((13, START + 13)));
+        names.remove(&8);
         assert_eq!(read(&mut listed, &names, START + 4), Some((5, START + 5)));
         assert_eq!(read(&mut listed, &names, u64::MAX), None);
     }

@@ -8,15 +8,12 @@
 use crate::fs::Core;
 use crate::kernel::{Errno, FileHandle, INodeNo, Lock, LockKind, ReplyGetLk, ReplySetLk, Request};
 use crate::mappings::PAGE_BYTES;
-use fs3_client::{FileLock, Fs3, LockError, LockFamily, LockMode, LockOwner, LockRange, LockSession};
+use fs3_client::{FileLock, LockError, LockFamily, LockMode, LockOwner, LockRange, LockSession};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
-
-/// Timeout of the check whether the server supports locks.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a lock may outlast the close of its file.
 const CLOSE_GRACE: Duration = Duration::from_millis(20);
@@ -55,23 +52,14 @@ impl Drop for SuspendGuard<'_> {
 }
 
 /// The open files of this mount through which locks were taken.
+#[derive(Default)]
 pub(crate) struct FileLocks {
     by_inode: Mutex<HashMap<u64, Vec<HeldLock>>>,
     /// The size of `by_inode`. It is usually 0, and reads and writes then skip the mutex.
     count: AtomicUsize,
-    is_cluster_wide: bool,
     is_suspended: watch::Sender<bool>,
     /// Blocked requests that are withdrawn.
     suspended_requests: AtomicUsize,
-}
-
-/// Whether the cluster supports locks. With servers of 0.1.0, each node's kernel handles them
-/// locally.
-pub(crate) fn are_supported(fs: &Arc<Fs3>, runtime: &tokio::runtime::Handle) -> bool {
-    let (fs, (sender, receiver)) = (fs.clone(), std::sync::mpsc::channel());
-    runtime.spawn(async move { sender.send(fs.offers_locks().await) });
-    // Assume support on a timeout: local locks would falsely promise exclusion.
-    receiver.recv_timeout(PROBE_TIMEOUT).unwrap_or(true)
 }
 
 fn family(flock: bool) -> LockFamily {
@@ -108,16 +96,6 @@ pub(crate) fn errno(error: &LockError) -> Errno {
 }
 
 impl FileLocks {
-    pub(crate) fn new(is_cluster_wide: bool) -> Self {
-        Self {
-            by_inode: Mutex::default(),
-            count: AtomicUsize::new(0),
-            is_cluster_wide,
-            is_suspended: watch::Sender::new(false),
-            suspended_requests: AtomicUsize::new(0),
-        }
-    }
-
     /// Withdraws blocked lock requests from the server's queues and leaves them unanswered.
     pub(crate) fn suspend(&self) -> SuspendGuard<'_> {
         self.is_suspended.send_replace(true);
@@ -150,11 +128,6 @@ impl FileLocks {
             let session = if is_lost { Arc::new(LockSession::lost()) } else { session.clone() };
             self.record(file, LockOwner { inode, family: family(whole), owner }, session, false);
         }
-    }
-
-    /// Whether the kernel forwards locks, so that they hold on all nodes.
-    pub(crate) fn is_cluster_wide(&self) -> bool {
-        self.is_cluster_wide
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, Vec<HeldLock>>> {

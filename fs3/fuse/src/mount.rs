@@ -156,8 +156,7 @@ pub fn mount(fs: Arc<Fs3>, mountpoint: &Path, options: MountOptions) -> Result<M
         replaces,
     };
     let threads = options.threads.max(1);
-    let has_locks = crate::locks::are_supported(&fs, &runtime);
-    let core = Arc::new(Core::new(fs, runtime, options, has_locks));
+    let core = Arc::new(Core::new(fs, runtime, options));
     crate::coherence::connect(&core);
     core.ranks.start(None);
     let door = core.open_doors(None);

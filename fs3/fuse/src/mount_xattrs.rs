@@ -50,7 +50,7 @@ pub(crate) fn stats_json(fs: &fs3_client::Fs3, kernel: Option<&Notifier>, is_roo
         "replica_switches": stats.replica_switches, "checksum_mismatches": stats.checksum_mismatches,
         "longest_pause_ms": stats.longest_pause.as_millis() as u64, "dirty_bytes": stats.dirty_bytes,
         "readahead_hits": stats.readahead_hits, "routing_updates": stats.routing_updates,
-        "lost_changes": stats.lost_changes, "io_uring": false, "waiting": waiting, "operations": operations,
+        "lost_changes": stats.lost_changes, "waiting": waiting, "operations": operations,
     })
     .to_string()
 }

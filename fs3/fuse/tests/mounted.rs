@@ -656,12 +656,12 @@ async fn the_library_and_a_mount_agree() {
     let fs = world.connect().await;
     let me = fs3_client::Credentials::ROOT;
     let data: Vec<u8> = (0..1_000_000u32).flat_map(u32::to_le_bytes).collect();
-    fs.mkdir_all(&me, "/lib/deep", 0o755).await.unwrap();
-    fs.write_file(&me, "/lib/deep/f", &data).await.unwrap();
+    fs.create_dirs(&me, b"/lib/deep", 0o755).await.unwrap();
+    fs.write_all(&me, b"/lib/deep/f", &data).await.unwrap();
     assert!(std::fs::read(mount.path().join("lib/deep/f")).unwrap() == data);
     std::fs::write(mount.path().join("lib/g"), &data[..777_777]).unwrap();
-    assert!(fs.read_file(&me, "/lib/g").await.unwrap() == data[..777_777]);
-    assert_eq!(fs.remove_path(&me, "/lib", true).await.unwrap(), 4);
+    assert!(fs.read_all(&me, b"/lib/g").await.unwrap() == data[..777_777]);
+    assert_eq!(fs.remove_at(&me, b"/lib", true).await.unwrap(), 4);
     let free = rustix::fs::statvfs(mount.path()).unwrap();
     assert!(free.f_blocks > 0 && free.f_bfree <= free.f_blocks);
     fs.shutdown().await.unwrap();

@@ -3,7 +3,7 @@
 use crate::error::MetaError;
 use crate::limits::{MAX_CHANNELS, MAX_GROUPS};
 use crate::perm::Cred;
-use firefly_proto::meta as wire;
+use firefly_proto::{meta as wire, meta_compat};
 use firefly_types::ClientId;
 use firefly_types::key::VerifiedKey;
 use std::sync::Arc;
@@ -18,12 +18,6 @@ pub(crate) struct Caller {
     pub(crate) cred: Cred,
     /// The job and which attempt at it, if the client belongs to one.
     pub(crate) attempt: Option<(u64, u32)>,
-    /// It carries recalls out, so it may be given leases.
-    pub(crate) answers: bool,
-    /// It finds shared data, and hears when a file has others in their place.
-    pub(crate) knows_shares: bool,
-    /// Its polls renew its leases.
-    pub(crate) renews: bool,
     /// The newest fence of job attempts that it has handled. 0: it serves no attempts.
     pub(crate) fence_serial: u64,
 }
@@ -38,6 +32,11 @@ impl Caller {
         let caller = caller.ok_or_else(|| bad("absent".into()))?;
         if caller.client_id == 0 || caller.session_epoch == 0 {
             return Err(bad("the client id and session epoch must be above 0; open a session first".into()));
+        }
+        if !meta_compat::is_supported_client(&caller) {
+            let why = "the metadata server cannot serve this client, because it is older than 0.5.0 or was started \
+                       before `ff upgrade finish`; upgrade Firefly on this machine and mount the file system again";
+            return Err(MetaError::Unsupported(why.into()));
         }
         if caller.session_epoch == u64::MAX {
             return Err(bad("the session epoch is out of range".into()));
@@ -64,9 +63,6 @@ impl Caller {
             sequence: caller.sequence,
             cred: Cred::new(caller.uid, caller.gid, caller.groups, key.cloned()),
             attempt: (caller.job_id != 0).then_some((caller.job_id, caller.attempt_epoch)),
-            answers: caller.leases,
-            knows_shares: caller.shares && caller.leases,
-            renews: caller.renews && caller.leases,
             fence_serial: caller.fence_serial,
         })
     }

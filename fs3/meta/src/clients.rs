@@ -6,14 +6,14 @@
 //!
 //! When a client was last heard of is kept in memory only. After a restart every client counts as
 //! heard of just then: it is given up later than it could be, never earlier. And it is not given up while the
-//! manager hears it: a mount of the first release has nothing to say to the meta server as long as it only reads.
+//! manager hears it.
 
 use crate::capacity::quotas::Quotas;
 use crate::error::{MetaError, if_exists};
 use crate::failures::Failures;
 use crate::gate::{self, client_record};
 use crate::lease::recalls::Recaller;
-use crate::op::{ANSWERS, Op};
+use crate::op::Op;
 use crate::perm::Cred;
 use crate::readers::{BRIEF, BRIEF_READERS};
 use crate::scan::{PAGE, Scan};
@@ -271,8 +271,7 @@ impl Clients {
                     let mut inode = InodeRecord::decode(inode, &bytes)?;
                     let is_unfenced_writer = record.write && !self.recaller.is_fenced(client, inode.id);
                     let is_linked = inode.nlink > 0 || inode.kind == Kind::Directory;
-                    // A writer that ignores recalls is never fenced, so it cannot keep its session.
-                    if is_retained && is_unfenced_writer && is_linked && session & ANSWERS != 0 {
+                    if is_retained && is_unfenced_writer && is_linked {
                         continue;
                     }
                     // A second fence would void the buffered writes of the file's next writer.

@@ -2,11 +2,9 @@
 //! that can be refused without looking at the namespace is refused here.
 
 use crate::caller::Caller;
-use crate::delegation::{self, batch};
+use crate::delegation::batch;
 use crate::error::MetaError;
 use crate::limits::{MAX_REQUEST, MAX_SET_XATTR_REQUEST, check_limit, check_number};
-use crate::ops::acl::AclKind;
-use crate::ops::dir_attr::DirAttr;
 use crate::ops::open::Written;
 use crate::ops::snapshot::lifecycle::{self, NewSnapshot};
 use crate::ops::snapshot::schedule::NewSchedule;
@@ -50,11 +48,6 @@ pub(crate) enum Question {
         inode: InodeId,
     },
     ListQuotas,
-    /// How long a file may become.
-    Room {
-        inode: InodeId,
-        length: u64,
-    },
     GetXattr {
         inode: InodeId,
         name: Vec<u8>,
@@ -64,10 +57,6 @@ pub(crate) enum Question {
     },
     /// Opening a file to read it, without a session.
     OpenBriefly(wire::OpenRequest),
-    /// Data that are being deleted or erasure-coded.
-    ListPending {
-        after: Vec<u8>,
-    },
     ListTrash(wire::ListTrashRequest),
     ListFiles(wire::ListFilesRequest),
     ListNames(wire::ListNamesRequest),
@@ -109,8 +98,6 @@ pub(crate) enum Change {
     },
     /// Allocates this many staging slots.
     StagingSlots(usize),
-    /// Removals that it has answered for.
-    RemoveNames(wire::RemoveNamesRequest),
     Batch(batch::Batch),
     Rename(rename::Move),
     /// Makes copies that share their data with the originals.
@@ -208,7 +195,6 @@ impl Change {
                 &[*inode]
             }
             Self::Open(request) if request.write || request.truncate => &[InodeId(request.inode_id)],
-            Self::RemoveNames(request) => &[InodeId(request.parent)],
             Self::Link { inode, parent, .. } => &[*inode, *parent],
             Self::Rename(wanted) => &[wanted.parent, wanted.new_parent],
             Self::Restore(wanted) => &[wanted.removed.dir, wanted.parent],
@@ -245,15 +231,6 @@ impl Change {
             _ => None,
         }
     }
-
-    /// Whether servers of the first release would not heed it.
-    pub(crate) fn is_newer(&self) -> bool {
-        let is_newer = |name: &[u8]| {
-            matches!(DirAttr::named(name), Some(DirAttr::Trash | DirAttr::Coding))
-                || AclKind::named(name).is_some()
-        };
-        self.inline_bytes().is_some() || matches!(self, Self::SetXattr { name, .. } if is_newer(name))
-    }
 }
 
 /// What clients say about their caches, and what they ask for to have more there; nothing of it is stored.
@@ -279,8 +256,6 @@ pub(crate) enum Asked {
     Caching(Caller, Caching),
     Question(Caller, Question),
     Change(Caller, Change),
-    /// A page of the data ids that files refer to, after this cursor.
-    ListReferenced(Caller, Vec<u8>),
     /// Idempotent, so it needs no exactly-once record.
     Discard(Caller, orphan::Discard),
 }
@@ -348,13 +323,6 @@ pub(crate) fn look(number: u16, head: &[u8], key: Option<&Arc<VerifiedKey>>) -> 
             let r: wire::ListXattrRequest = decode(head)?;
             question(r.caller, Question::ListXattr { inode: InodeId(r.inode_id) })
         }
-        method::LIST_DATA => {
-            let r: wire::ListDataRequest = decode(head)?;
-            if r.removed {
-                return question(r.caller, Question::ListPending { after: r.after });
-            }
-            Ok(Asked::ListReferenced(Caller::from_wire(r.caller, key)?, r.after))
-        }
         method::DISCARD => {
             let mut r: wire::DiscardRequest = decode(head)?;
             Ok(Asked::Discard(Caller::from_wire(r.caller.take(), key)?, orphan::Discard::from_wire(r)?))
@@ -404,10 +372,6 @@ pub(crate) fn look(number: u16, head: &[u8], key: Option<&Arc<VerifiedKey>>) -> 
         method::LIST_QUOTAS => {
             let r: wire::ListQuotasRequest = decode(head)?;
             question(r.caller, Question::ListQuotas)
-        }
-        method::ROOM => {
-            let r: wire::RoomRequest = decode(head)?;
-            question(r.caller, Question::Room { inode: InodeId(r.inode_id), length: r.length })
         }
         method::SET_QUOTA => {
             let mut r: wire::SetQuotaRequest = decode(head)?;
@@ -491,11 +455,6 @@ pub(crate) fn look(number: u16, head: &[u8], key: Option<&Arc<VerifiedKey>>) -> 
             let r: wire::StagingSlotsRequest = decode(head)?;
             check_number("a slot count", r.count as usize)?;
             change(r.caller, Change::StagingSlots(r.count as usize))
-        }
-        method::REMOVE_NAMES => {
-            let mut r: wire::RemoveNamesRequest = decode(head)?;
-            delegation::check(&r)?;
-            change(r.caller.take(), Change::RemoveNames(r))
         }
         method::ADOPT => {
             let mut r: wire::AdoptRequest = decode(head)?;

@@ -6,6 +6,7 @@ use crate::clock::{Clock, WallClock};
 use crate::error::MetaError;
 use crate::schema::codec::fixed;
 use crate::schema::keys;
+use firefly_proto::meta_compat::SESSION_FLAG;
 use firefly_store::{Kv, Txn, transact};
 use firefly_types::{DataId, InodeId, lock};
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -204,7 +205,7 @@ impl Ids {
         Ok(Fresh {
             inode: InodeId(self.inodes.take(kv).await?),
             data: DataId(self.data.take(kv).await?),
-            session: self.sessions.take(kv).await?,
+            session: self.for_session(kv).await?,
         })
     }
 
@@ -226,7 +227,7 @@ impl Ids {
     /// The first of [`BATCH`] numbers for files that a client makes, and of as many for having them open. Their data get
     /// numbers when they are made: until then nobody would know whose they are.
     pub(crate) async fn give(&self, kv: &dyn Kv) -> Result<(u64, u64, u64), MetaError> {
-        Ok((self.inodes.batch(kv).await?, self.sessions.batch(kv).await?, BATCH))
+        Ok((self.inodes.batch(kv).await?, self.sessions.batch(kv).await? | SESSION_FLAG, BATCH))
     }
 
     /// The number of a file's data.
@@ -236,6 +237,6 @@ impl Ids {
 
     /// What opening needs.
     pub(crate) async fn for_session(&self, kv: &dyn Kv) -> Result<u64, MetaError> {
-        self.sessions.take(kv).await
+        Ok(self.sessions.take(kv).await? | SESSION_FLAG)
     }
 }

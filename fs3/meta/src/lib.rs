@@ -23,6 +23,8 @@
 //! Creating names in one directory does not conflict: the directory's times are written blindly
 //! beside its inode, its link count is a record of its own, and the totals are counted per lane.
 //!
+//! Only `migrate` knows the records of earlier releases.
+//!
 //! The modules form layers, and none imports from a higher one:
 //!
 //! 1. State in memory: `lease`, `capacity`, `readers`, `ids`, `cluster`, `history`.
@@ -56,6 +58,7 @@ pub mod locks;
 mod maintenance;
 mod manager;
 mod meta;
+mod migrate;
 pub mod offline;
 mod op;
 mod ops;

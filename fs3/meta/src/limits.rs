@@ -29,9 +29,9 @@ pub const MAX_GROUPS: usize = 4096;
 pub const MAX_CHANNELS: u32 = 1 << 20;
 /// Most entries in one page of a listing.
 pub const MAX_READDIR_ENTRIES: usize = 1024;
-/// Most bytes in one page of a listing: it must fit in the head of a reply.
+/// Most bytes in one page of a listing of the trash or of snapshots: it must fit in the head of a reply.
 pub const MAX_READDIR_BYTES: usize = 48 << 10;
-/// Size limit of a listing or of inline data for a client with a metadata cache.
+/// Size limit of a directory listing or of inline data in one reply.
 pub const MAX_PREFETCH_BYTES: usize = 256 << 10;
 /// Most names or files in one request that is about several.
 pub const MAX_AT_ONCE: usize = 1024;

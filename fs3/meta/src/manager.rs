@@ -69,7 +69,6 @@ pub(crate) async fn routing(
         meta.coder().forget_refilled(&layout.refilling);
         meta.set_layout(layout);
         meta.damage().follow(&table);
-        meta.set_format(table.format_version.max(format::FIRST));
         let version = table.version;
         meta.cluster().set_keys(table);
         applied.store(version, Ordering::Relaxed);

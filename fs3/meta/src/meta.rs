@@ -34,6 +34,7 @@ use crate::locks::Locks;
 use crate::maintenance::collector::Collector;
 use crate::maintenance::damage::Damage;
 use crate::maintenance::orphans::Orphans;
+use crate::migrate;
 use crate::op::{Op, ROOT};
 use crate::perm::Cred;
 use crate::readers::Readers;
@@ -43,7 +44,6 @@ use crate::txn::Transactor;
 use firefly_proto::methods::meta as method;
 use firefly_store::{Kv, transact};
 use firefly_types::key::VerifiedKey;
-use fs3_core::format;
 use futures::future::BoxFuture;
 use in_flight::InFlight;
 use prost::Message;
@@ -94,12 +94,14 @@ pub struct Meta {
 }
 
 impl Meta {
-    /// Opens the namespace in `kv`; a store without one gets an empty root directory.
+    /// Opens the namespace in `kv`; a store without one gets an empty root directory, and an older one is migrated.
     pub async fn open(
         kv: Arc<dyn Kv>,
         clock: Arc<dyn Clock>,
         root: RootOwner,
     ) -> Result<Arc<Self>, MetaError> {
+        // First, because it can take longer than the grace periods of a new server.
+        migrate::run(kv.as_ref()).await?;
         let tick = clock.tick();
         let cred = Cred::root();
         let now = clock.monotonic();
@@ -116,6 +118,7 @@ impl Meta {
             op.save(&mut inode);
             let usage = Tally { all: Usage { inodes: 1, bytes: 0 }, ..Tally::default() };
             gate::add_usage(tx, &keys::usage_base(), &usage)?;
+            migrate::mark_current(tx)?;
             Ok::<_, MetaError>(true)
         })
         .await?;
@@ -125,7 +128,6 @@ impl Meta {
         let quotas = Arc::new(Quotas::load(kv.as_ref())?);
         let ids = Arc::new(Ids::open(kv.as_ref(), tick)?);
         let (cluster, holds, space) = <(Arc<Cluster>, Arc<Holds>, Arc<DiskSpace>)>::default();
-        cluster.set_format(format::NEWEST);
         let txns = Arc::new(Transactor::new(
             kv.clone(),
             clock.clone(),
@@ -136,8 +138,7 @@ impl Meta {
             space.clone(),
         ));
         let retention = Arc::new(Retention::new(kv.clone(), clock.clone(), tick));
-        let data =
-            FileData::new(txns.clone(), cluster.clone(), recaller.clone(), holds.clone(), retention.clone());
+        let data = FileData::new(txns.clone(), recaller.clone(), holds.clone(), retention.clone());
         let reconnects = Arc::<Reconnects>::default();
         let data = Arc::new(data);
         Ok(Arc::new(Self {
@@ -153,13 +154,12 @@ impl Meta {
             damage: Damage::new(txns.clone(), cluster.clone()),
             snapshots: Snapshots::new(
                 txns.clone(),
-                cluster.clone(),
                 ids.clone(),
                 data.clone(),
                 recaller.clone(),
                 retention.clone(),
             ),
-            orphans: Orphans::new(txns.clone(), cluster.clone(), ids.clone()),
+            orphans: Orphans::new(txns.clone(), ids.clone()),
             dedupe: AtomicBool::new(true),
             kv,
             clock,
@@ -199,33 +199,6 @@ impl Meta {
         head: &'a [u8],
     ) -> BoxFuture<'a, Result<Vec<u8>, MetaError>> {
         Box::pin(async move {
-            let is_newer = matches!(
-                number,
-                method::WATCH
-                    | method::RECALLED
-                    | method::HOLD
-                    | method::REMOVE_TREE
-                    | method::HOLD_NAMES
-                    | method::REMOVE_NAMES
-                    | method::END_SESSIONS
-                    | method::ACCESSED
-                    | method::LIST_TRASH
-                    | method::RESTORE
-                    | method::EMPTY_TRASH
-                    | method::SET_QUOTA
-                    | method::LIST_QUOTAS
-                    | method::ROOM
-                    | method::NUMBERS
-                    | method::NEW_FILE
-                    | method::CLONE
-                    | method::FILL
-            );
-            if Locks::serves(number) || is_newer {
-                self.cluster.need_format(format::SECOND).await?;
-            }
-            if matches!(number, method::BATCH | method::STAGING_SLOTS) {
-                self.cluster.need_format(format::THIRD).await?;
-            }
             if Locks::serves(number) {
                 let authorize = async {
                     let Some(key) = key else { return Ok(()) };
@@ -261,21 +234,12 @@ impl Meta {
                     Box::pin(self.keyed_question(&caller, &question)).await
                 }
                 door::Asked::Question(caller, question) => self.question(&caller, &question).await,
-                door::Asked::Change(caller, change) => {
-                    if change.is_newer() {
-                        self.cluster.need_format(format::SECOND).await?;
-                    }
-                    self.change(number, &caller, &change).await
-                }
+                door::Asked::Change(caller, change) => self.change(number, &caller, &change).await,
                 door::Asked::Caching(caller, mut caching) => {
                     if key.is_some() {
                         self.txns.inspect(&caller, |op| access::check_caching(op, &mut caching)).await?;
                     }
                     self.caching(&caller, &caching).await
-                }
-                door::Asked::ListReferenced(caller, after) => {
-                    access::need_member(caller.cred.grant())?;
-                    Ok(self.orphans.list_referenced(&caller, &after).await?.encode_to_vec())
                 }
                 door::Asked::Discard(caller, wanted) => {
                     access::need_member(caller.cred.grant())?;

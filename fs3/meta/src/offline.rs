@@ -67,6 +67,7 @@ pub async fn seed(
                 &keys::dentry(*parent, name),
                 &DentryRecord { inode: *id, kind: Kind::Directory }.encode(),
             );
+            tx.put(&keys::backlink(*id, *parent, name), &[]);
             tx.put(&keys::dir_links(*parent), &(links + 1).to_be_bytes());
             let usage = Tally { all: Usage { inodes: 1, bytes: 0 }, ..Tally::default() };
             gate::add_usage(tx, &keys::usage_base(), &usage)

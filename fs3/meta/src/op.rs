@@ -29,9 +29,6 @@ use std::sync::Arc;
 /// The root directory.
 pub const ROOT: InodeId = InodeId(1);
 
-/// Added to the numbers of sessions whose clients answer recalls. Of others nobody can know whether they still write.
-pub(crate) const ANSWERS: u64 = 1 << 62;
-
 /// A running operation.
 pub(crate) struct Op<'a> {
     pub(crate) tx: &'a mut Txn,
@@ -56,10 +53,6 @@ pub(crate) struct Op<'a> {
     pub(crate) claim: &'a mut Claim,
     /// What counts for whom.
     pub(crate) quotas: &'a Quotas,
-    /// Who asks can read files that share data.
-    pub(crate) knows_shares: bool,
-    /// The cluster's format has hole maps: every file that is saved gets one.
-    pub(crate) stores_holes: bool,
     /// [`Op::version_floor`], once an inode has been read.
     pub(crate) version_floor: Option<u64>,
     /// The data of a small file that it opens. They go with the answer and not into its record.
@@ -110,8 +103,6 @@ impl<'a> Op<'a> {
             epoch,
             has_others: true,
             takes_small: false,
-            knows_shares: true,
-            stores_holes: false,
             version_floor: None,
             told_small: None,
             spare_data: DataId(0),
@@ -194,7 +185,7 @@ impl<'a> Op<'a> {
     pub(crate) fn save(&mut self, inode: &mut InodeRecord) {
         self.claim.touch(inode.id);
         if inode.kind == Kind::File {
-            inode.settle_holes(self.stores_holes);
+            inode.holes.truncate(inode.length);
         }
         if inode.kind != Kind::Directory {
             inode.version = inode.version.max(self.version_floor.unwrap_or(0)) + 1;
@@ -259,30 +250,20 @@ impl<'a> Op<'a> {
     }
 
     /// Points `name` in `parent` to `inode`.
-    pub(crate) fn put_entry(
-        &mut self,
-        parent: InodeId,
-        name: &[u8],
-        inode: &InodeRecord,
-    ) -> Result<(), MetaError> {
+    pub(crate) fn put_entry(&mut self, parent: InodeId, name: &[u8], inode: &InodeRecord) {
         self.claim.touch(parent);
         self.hides_snapshot |= name == fs3_core::snapshots::DIRECTORY.as_bytes();
         let entry = DentryRecord { inode: inode.id, kind: inode.kind };
         self.tx.put(&keys::dentry(parent, name), &entry.encode());
-        self.add_backlink(inode, parent, name)
+        self.add_backlink(inode.id, parent, name);
     }
 
     /// `name` in `parent` does not lead to `inode` any more.
-    pub(crate) fn remove_entry(
-        &mut self,
-        parent: InodeId,
-        name: &[u8],
-        inode: InodeId,
-    ) -> Result<(), MetaError> {
+    pub(crate) fn remove_entry(&mut self, parent: InodeId, name: &[u8], inode: InodeId) {
         self.claim.touch(parent);
         self.claim.unname(parent, name, inode);
         self.tx.delete(&keys::dentry(parent, name));
-        self.remove_backlink(inode, parent, name)
+        self.remove_backlink(inode, parent, name);
     }
 
     /// Whether `dir` has no names. A name that comes before the commit is a conflict.
@@ -342,10 +323,9 @@ impl<'a> Op<'a> {
     pub(crate) fn stop_writers(&mut self, inode: &mut InodeRecord, own: bool) -> Result<(), MetaError> {
         self.claim.touch(inode.id);
         let mut gone = false;
-        for (key, session) in self.sessions(inode.id)? {
-            let id = keys::session_id(&key)?;
+        for (_, session) in self.sessions(inode.id)? {
             let is_own = session.client == self.client;
-            if !session.write || id & ANSWERS == 0 || (is_own && !own) {
+            if !session.write || (is_own && !own) {
                 continue;
             }
             // Who asks is there, and knows what it has missed once it polls again.
@@ -508,7 +488,7 @@ impl<'a> Op<'a> {
             self.tx.delete(&keys::dir_links(inode.id));
             self.end_sessions(inode.id)?;
         }
-        self.end_backlinks(inode.id)?;
+        self.end_backlinks(inode.id);
         let mut attributes = self.all(keys::xattrs(inode.id))?;
         if !attributes.is_empty() && preserve::is_in_snapshot(self, inode.id)? {
             // Their history records may not fit in this transaction.
@@ -671,7 +651,7 @@ impl<'a> Op<'a> {
             lists: Lists::default(),
             shares: Shares::default(),
             holes: Default::default(),
-            stores_holes: false,
+            has_unknown_holes: false,
             codings: Default::default(),
             access: None,
         }

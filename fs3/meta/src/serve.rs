@@ -248,8 +248,6 @@ async fn start(
     meta.set_backup_retention(Duration::from_secs(settings.backup_retention_s));
     chunks.set_term(meta.begin_term().await?);
     meta.set_chunk_store(chunks.clone());
-    // Until the manager has said it.
-    meta.set_format(0);
     let (requested, stop) = (stop, CancellationToken::new());
     let (serving, stopping) = tokio::sync::watch::channel(());
     let service = Arc::new(MetaService::new(meta.clone()).until(stopping));

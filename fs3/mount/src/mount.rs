@@ -311,8 +311,6 @@ pub struct MountStats {
     pub longest_pause_ms: u64,
     /// Changes that were acknowledged to a program and could not be committed.
     pub lost_changes: u64,
-    /// The mount uses FUSE over io_uring, as only those of 0.2.0 and 0.3.0 can.
-    pub io_uring: bool,
     /// What programs asked for.
     pub operations: Vec<Operation>,
     /// The call that has waited longest for the cluster, if any is waiting.
@@ -346,9 +344,6 @@ pub struct Operation {
 /// Name of the extended attribute on a mount's root that holds its counters as JSON.
 const STATS_XATTR: &str = "system.firefly.stats";
 
-/// The only name up to 0.4.0. Reading it waits for the cluster.
-const OLD_STATS_XATTR: &str = "user.firefly.stats";
-
 const STATS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads an attribute of the mount's root. `None` if the mount does not answer in time.
@@ -369,10 +364,7 @@ fn read_xattr(
 /// Reads the counters of the mount at `mountpoint`.
 pub fn stats(mountpoint: &Path) -> Result<MountStats> {
     let failure = format!("cannot read the statistics of {}", mountpoint.display());
-    let read = |name| read_xattr(mountpoint, name, STATS_TIMEOUT);
-    let Some(value) =
-        read(STATS_XATTR).and_then(|new| if new.is_ok() { Some(new) } else { read(OLD_STATS_XATTR) })
-    else {
+    let Some(value) = read_xattr(mountpoint, STATS_XATTR, STATS_TIMEOUT) else {
         bail!(
             "{failure}: its process did not answer within {STATS_TIMEOUT:?}; if it is stopped, continue it with \
              SIGCONT, and otherwise see logs/mount.log in the state directory"
@@ -392,7 +384,7 @@ pub fn commit(mountpoint: &Path) -> Result<()> {
     // A mount that hangs must not keep the caller from unmounting it.
     match read_xattr(mountpoint, COMMIT_XATTR, COMMIT_TIMEOUT) {
         Some(Ok(error)) if !error.is_empty() => bail!("{}", String::from_utf8_lossy(&error)),
-        // A dead mount and one of an older release have nothing to report.
+        // A dead mount has nothing to report.
         Some(_) => Ok(()),
         None => bail!(
             "the mount did not commit its last changes within {COMMIT_TIMEOUT:?}; check its log for lost changes"
@@ -490,7 +482,7 @@ pub fn is_mounted(state: &StateDir, mountpoint: &Path) -> Result<bool> {
     Ok(mount_process(state, mountpoint)?.is_some())
 }
 
-/// That process. None: there is none, or it is of the first release, which left no record.
+/// That process. None: there is none.
 pub fn mount_process(state: &StateDir, mountpoint: &Path) -> Result<Option<ProcessRecord>> {
     let Ok(mountpoint) = real_path(mountpoint) else { return Ok(None) };
     let source = state.context()?.cluster.mount_source();

@@ -14,7 +14,7 @@ static ROOT: Credentials = Credentials::ROOT;
 /// Creates the directories, with their trash and quota. Erasure coding needs chains, so the caller enables it.
 pub(super) async fn prepare(fs: &Fs3, quota_bytes: u64) -> Result<(), FsError> {
     for path in DIRECTORIES {
-        let inode_id = fs.mkdir_all(&ROOT, path, 0o755).await?.inode_id;
+        let inode_id = fs.create_dirs(&ROOT, path.as_bytes(), 0o755).await?.inode_id;
         if [CODED, LIMITED].contains(&path) {
             fs.setxattr(&ROOT, inode_id, b"fs3.trash", b"7d", 0).await?;
         }
@@ -116,7 +116,7 @@ pub(super) async fn execute(fs: &Fs3, Operation { path, action }: &Operation) ->
 pub(super) async fn list(fs: &Fs3, paths: &[String]) -> Result<Listing, FsError> {
     let mut listing = Listing::default();
     for directory in DIRECTORIES {
-        let inode_id = fs.stat_path(&ROOT, directory, false).await?.inode_id;
+        let inode_id = fs.resolve(&ROOT, directory.as_bytes(), false).await?.inode_id;
         let own = |name: &[u8]| {
             Some(format!("{directory}/{}", String::from_utf8_lossy(name))).filter(|path| paths.contains(path))
         };
@@ -168,7 +168,7 @@ pub(super) async fn read(fs: &Fs3, path: &str, chunk_bytes: usize) -> Result<Rea
 
 /// The bytes that the quota counts, and the sum of the files that it is about.
 pub(super) async fn quota_usage(fs: &Fs3) -> Result<(u64, u64), FsError> {
-    let inode_id = fs.stat_path(&ROOT, LIMITED, false).await?.inode_id;
+    let inode_id = fs.resolve(&ROOT, LIMITED.as_bytes(), false).await?.inode_id;
     let files = fs.list_inode(&ROOT, inode_id).await?.into_iter().filter_map(|entry| entry.inode);
     let trash = fs.list_trash(&ROOT, inode_id, b"").await?.names.into_iter().filter_map(|kept| kept.inode);
     let sum = files.chain(trash).map(|inode| inode.length).sum();

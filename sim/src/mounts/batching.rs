@@ -240,7 +240,7 @@ fn both_nodes_always_see_the_last_mode_time_and_size() {
                 for step in 1..25 {
                     let is_b = rng.random_bool(0.04);
                     if is_b && !std::mem::replace(&mut is_known_to_b, true) {
-                        b.stat_path(ADMIN, &format!("/{nth}/file"), true).await.unwrap();
+                        b.resolve(ADMIN, format!("/{nth}/file").as_bytes(), true).await.unwrap();
                     }
                     let fs = if is_b { b } else { a };
                     match rng.random_range(0..11) {
@@ -267,7 +267,7 @@ fn both_nodes_always_see_the_last_mode_time_and_size() {
                         }
                     }
                 }
-                let seen = b.stat_path(ADMIN, &format!("/{nth}/file"), true).await.unwrap();
+                let seen = b.resolve(ADMIN, format!("/{nth}/file").as_bytes(), true).await.unwrap();
                 let seen = (seen.mode, seen.mtime.filter(|time| time.seconds < 25), seen.length);
                 assert_eq!(seen, (mode, mtime, length), "seed {seed}, file {nth}");
             }
@@ -296,7 +296,7 @@ fn a_walk_and_a_recursive_delete_take_few_requests_and_leave_other_caches_alone(
         let dirs = tree(b).await;
         let walk = async {
             for (name, _) in &dirs {
-                a.stat_path(ADMIN, &format!("/{name}/file"), true).await.unwrap();
+                a.resolve(ADMIN, format!("/{name}/file").as_bytes(), true).await.unwrap();
             }
         };
         let requests = setup.requests(walk).await;
@@ -334,10 +334,10 @@ fn a_prefetch_omits_a_directory_that_is_delegated_to_another_node() {
                 mkdir(a, dirs[2].1, name).await;
             }
             for path in ["/00/file", "/01/file"] {
-                b.stat_path(ADMIN, path, true).await.unwrap();
+                b.resolve(ADMIN, path.as_bytes(), true).await.unwrap();
             }
             assert!(a.uncommitted_changes() > 0);
-            b.stat_path(ADMIN, "/02/d", true).await.is_ok()
+            b.resolve(ADMIN, b"/02/d", true).await.is_ok()
         })
     };
     assert!(is_found(None));

@@ -63,7 +63,7 @@ pub(super) async fn put(fs: &Fs3, dir: u64, name: &str, data: &[u8]) -> u64 {
 }
 
 pub(super) async fn get(fs: &Fs3, who: &Credentials, path: &str) -> Result<Vec<u8>, FsError> {
-    let id = fs.stat_path(who, path, true).await?.inode_id;
+    let id = fs.resolve(who, path.as_bytes(), true).await?.inode_id;
     let (_, file) = fs.open(who, id, OpenMode::default()).await?;
     let data = file.read_at(0, 1 << 20, false).await?.to_vec();
     file.close().await.map(|()| data)
@@ -364,7 +364,7 @@ fn a_tree_is_written_in_one_batch_and_other_nodes_see_it_at_once() {
                 for (name, length) in [("", None), ("/link", Some(100)), ("/large", Some(20_000))] {
                     let path = format!("{path}{name}");
                     for fs in [b, a] {
-                        let attr = fs.stat_path(ADMIN, &path, true).await.unwrap();
+                        let attr = fs.resolve(ADMIN, path.as_bytes(), true).await.unwrap();
                         let links = if length.is_some() { 1 } else { 2 + u32::from(depth < 10) };
                         assert_eq!((attr.mode, attr.mtime, attr.nlink), (0o550, Some(time), links), "{path}");
                         assert_eq!(get(fs, ADMIN, &path).await.ok(), length.map(|length| vec![1; length]));

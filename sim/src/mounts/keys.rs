@@ -98,7 +98,7 @@ fn a_read_fails_if_an_open_inline_file_becomes_private() {
         cluster.set_key(3, KeyGrant { users: KeyUsers::SquashRoot, ..FULL_GRANT });
         let (limited, id) = (cluster.client(3).await, put(a, ROOT, "file", b"text").await);
         sleep(QUIET).await;
-        let file = limited.open_path(ADMIN, "/file").await.unwrap();
+        let file = limited.open_at(ADMIN, b"/file", fs3_client::OpenMode::default()).await.unwrap();
         make_private(a, id).await;
         vec![is_allowed(file.read_at(0, 4, false)).await]
     });

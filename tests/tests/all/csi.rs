@@ -357,7 +357,7 @@ fn containers_regain_their_volumes_with_the_same_restrictions() {
     let mut node = NodeClient::new(runtime.block_on(driver.channel()));
     let target = |pod: &str| kubelet.join(pod).to_str().unwrap().to_owned();
 
-    // Release 0.2.0 made plain bind mounts, which are peers of each other.
+    // Before Linux 5.12, volumes are plain bind mounts, which are peers of each other.
     let old_pods = ["old-reader", "old-writer"];
     for (pod, options) in old_pods.into_iter().zip(["bind,ro", "bind"]) {
         fs::create_dir(target(pod)).unwrap();

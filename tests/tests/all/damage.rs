@@ -75,12 +75,12 @@ impl Site {
     fn new(count: usize, rng: &mut ChaCha8Rng) -> Self {
         let runtime = Runtime::new().unwrap();
         let (cluster, fs) = start(&runtime);
-        runtime.block_on(fs.mkdir_all(ROOT, "/plain", 0o755)).unwrap();
+        runtime.block_on(fs.create_dirs(ROOT, b"/plain", 0o755)).unwrap();
         let mut contents = BTreeMap::new();
         for path in (0..count).flat_map(|n| [format!("/coded/{n}"), format!("/plain/{n}")]) {
             let mut bytes = vec![0; FILE_BYTES];
             rng.fill_bytes(&mut bytes);
-            runtime.block_on(fs.write_file(ROOT, &path, &bytes)).unwrap();
+            runtime.block_on(fs.write_all(ROOT, path.as_bytes(), &bytes)).unwrap();
             contents.insert(path, bytes);
         }
         let mut site = Self { runtime, cluster, fs, contents, groups: Vec::new() };
@@ -92,7 +92,7 @@ impl Site {
     }
 
     fn inode(&self, path: &str) -> Inode {
-        self.runtime.block_on(self.fs.stat_path(ROOT, path, false)).unwrap()
+        self.runtime.block_on(self.fs.resolve(ROOT, path.as_bytes(), false)).unwrap()
     }
 
     fn find_groups(&self) -> Vec<Group> {
@@ -144,7 +144,7 @@ impl Site {
 
     fn assert_intact(&self, path: &str) {
         assert!(
-            self.runtime.block_on(self.fs.read_file(ROOT, path)).unwrap() == self.contents[path],
+            self.runtime.block_on(self.fs.read_all(ROOT, path.as_bytes())).unwrap() == self.contents[path],
             "{path}"
         );
     }
@@ -269,7 +269,7 @@ fn reads_and_fsck_feed_a_list_that_hides_private_paths_and_survives_a_restart() 
         let chunks = ChunkClient::connect(&options.manager, options.identity).await.unwrap();
         let placement = layout(&short.layout.as_ref().unwrap().chains);
         chunks.cut(DataId(short.data_id), Generation(short.generation), &placement, 10).await.unwrap();
-        site.fs.read_file(ROOT, "/plain/0").await.unwrap_err();
+        site.fs.read_all(ROOT, b"/plain/0").await.unwrap_err();
         eventually("a read reports the missing chunks", || site.damage().contains("/plain/0 lost"));
         let coded = &degraded.coded[0];
         chunks.remove_range(DataId(coded.data_id), CODED, &layout(&coded.chains[..1]), 0).await.unwrap();

@@ -135,7 +135,7 @@ fn samples_come_in_hundreds_though_servers_die() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (fs, file) = runtime.block_on(async {
         let fs = Fs3::connect(client(&cluster)).await.unwrap();
-        let file = fs.create_path(&Credentials::ROOT, "/samples", 0o644).await.unwrap();
+        let file = fs.create_at(&Credentials::ROOT, b"/samples", 0o644).await.unwrap();
         file.write_at(0, &content, Durability::Synced).await.unwrap();
         (fs, file)
     });
@@ -183,7 +183,7 @@ fn a_library_client_of_an_earlier_attempt_is_fenced() {
             async |attempt| Fs3::connect(ClientOptions { attempt: (attempt, 7), ..client(&cluster) }).await;
         let content = vec![1; (CHUNKS as usize) << 20];
         let before = begin(1).await.unwrap();
-        let file = before.create_path(&Credentials::ROOT, "/state", 0o644).await.unwrap();
+        let file = before.create_at(&Credentials::ROOT, b"/state", 0o644).await.unwrap();
         file.write_at(0, &content, Durability::Synced).await.unwrap();
         let next = begin(2).await.unwrap();
         // On every chain, before the next attempt has said a word to any server.
@@ -193,7 +193,7 @@ fn a_library_client_of_an_earlier_attempt_is_fenced() {
             assert_eq!(refusal.kind(), ErrorKind::PermissionDenied, "{refusal}");
             assert!(refusal.to_string().contains("a2 has started"), "{refusal}");
         }
-        let inode = next.stat_path(&Credentials::ROOT, "/state", true).await.unwrap();
+        let inode = next.resolve(&Credentials::ROOT, b"/state", true).await.unwrap();
         let (_, file) = next.open(&Credentials::ROOT, inode.inode_id, OpenMode::default()).await.unwrap();
         assert!(*file.read_at(0, content.len(), true).await.unwrap() == content[..]);
         let again = begin(1).await.err().expect("a fenced attempt cannot reconnect");
@@ -218,7 +218,7 @@ fn a_crowd_of_writers_neither_stalls_a_server_nor_bloats_it() {
         let clients = (0..CLIENTS).map(async |number| {
             let fs = Fs3::connect(client(&cluster)).await.unwrap();
             let path = format!("/{number}");
-            let file = fs.create_path(&Credentials::ROOT, &path, 0o644).await.unwrap();
+            let file = fs.create_at(&Credentials::ROOT, path.as_bytes(), 0o644).await.unwrap();
             let mut payload = fs.buffer(WRITE).await;
             payload.fill(number as u8 + 1);
             let payload = payload.freeze();

@@ -37,7 +37,7 @@ pub(crate) fn start(runtime: &Runtime) -> (Cluster, Arc<Fs3>) {
     let fs = runtime.block_on(async {
         let fs = Fs3::connect(client(&cluster)).await.unwrap();
         fs.setxattr(ROOT, 1, b"fs3.layout", b"chunk=64KiB", 0).await.unwrap();
-        fs.mkdir_all(ROOT, "/coded", 0o755).await.unwrap();
+        fs.create_dirs(ROOT, b"/coded", 0o755).await.unwrap();
         fs
     });
     cluster.ff(&["fs", "erasure-coding", "on", "/coded", "--scheme", "2+1"]).ok();
@@ -46,8 +46,8 @@ pub(crate) fn start(runtime: &Runtime) -> (Cluster, Arc<Fs3>) {
 }
 
 async fn write(fs: &Fs3, path: &str, bytes: usize) -> Inode {
-    fs.write_file(ROOT, path, &vec![7; bytes]).await.unwrap();
-    fs.stat_path(ROOT, path, false).await.unwrap()
+    fs.write_all(ROOT, path.as_bytes(), &vec![7; bytes]).await.unwrap();
+    fs.resolve(ROOT, path.as_bytes(), false).await.unwrap()
 }
 
 fn write_coded(runtime: &Runtime, fs: &Fs3, path: &str) -> Inode {
@@ -84,16 +84,16 @@ fn each_kind_of_damage_is_reported_by_path_also_while_a_server_is_down() {
     let (cluster, fs) = start(&runtime);
     let [degraded, lost] = ["/coded/degraded", "/coded/lost"].map(|path| write_coded(&runtime, &fs, path));
     let files = runtime.block_on(async {
-        let dir = fs.mkdir_all(ROOT, "/a/b", 0o755).await.unwrap();
+        let dir = fs.create_dirs(ROOT, b"/a/b", 0o755).await.unwrap();
         fs.setxattr(ROOT, dir.inode_id, b"fs3.trash", b"1d", 0).await.unwrap();
         write(&fs, "/inline", 100).await;
         let mut files = Vec::new();
         for path in ["/a/short", "/a/b/removed", "/original", "/longer"] {
             files.push(write(&fs, path, 2 * CHUNK + 10).await);
         }
-        fs.remove_path(ROOT, "/a/b/removed", false).await.unwrap();
+        fs.remove_at(ROOT, b"/a/b/removed", false).await.unwrap();
         fs.clone_path(ROOT, "/original", "/a/clone").await.unwrap();
-        let sparse = fs.create_path(ROOT, "/sparse", 0o644).await.unwrap();
+        let sparse = fs.create_at(ROOT, b"/sparse", 0o644).await.unwrap();
         sparse.write_at(1 << 40, &[1; 100], Durability::Synced).await.unwrap();
         sparse.close().await.unwrap();
         files
@@ -181,7 +181,7 @@ impl Interposer {
             return;
         }
         let path = format!("/{nth}");
-        let inode = fs.stat_path(ROOT, &path, false).await.unwrap();
+        let inode = fs.resolve(ROOT, path.as_bytes(), false).await.unwrap();
         match nth % 5 {
             0 => drop(write(fs, &path, CHUNK + 1).await),
             1 => drop(
@@ -189,7 +189,7 @@ impl Interposer {
                     .await
                     .unwrap(),
             ),
-            2 => drop(fs.remove_path(ROOT, &path, false).await.unwrap()),
+            2 => drop(fs.remove_at(ROOT, path.as_bytes(), false).await.unwrap()),
             3 => drop(write(fs, &format!("/coded/{nth}"), 2 * CHUNK).await),
             _ => {
                 fs.clone_path(ROOT, &path, &format!("/clone-{nth}")).await.unwrap();
@@ -257,7 +257,7 @@ fn concurrent_changes_raise_no_alarm_and_differing_replicas_do() {
             write(&fs, &format!("/{nth}"), 3 * CHUNK).await;
         }
         let (busy, other) =
-            (fs.create_path(ROOT, "/busy", 0o644).await.unwrap(), write(&fs, "/other", CHUNK).await);
+            (fs.create_at(ROOT, b"/busy", 0o644).await.unwrap(), write(&fs, "/other", CHUNK).await);
         let overwrite = async {
             for nth in 0u32.. {
                 busy.write_at(0, &vec![nth as u8; CHUNK], Durability::Synced).await.unwrap();

@@ -314,8 +314,8 @@ fn storage_servers_refuse_a_key_without_the_right_ticket() {
         let identity = context.identity("test").unwrap();
         let keyed =
             Fs3::connect(ClientOptions::new(&context.cluster.manager, identity.clone())).await.unwrap();
-        let own = keyed.stat_path(&Credentials::ROOT, "/team/data/large", true).await.unwrap();
-        let other = cluster.client().await.stat_path(&Credentials::ROOT, "/other/large", true).await.unwrap();
+        let own = keyed.resolve(&Credentials::ROOT, b"/team/data/large", true).await.unwrap();
+        let other = cluster.client().await.resolve(&Credentials::ROOT, b"/other/large", true).await.unwrap();
         let table = routing(&mut context.manager().await.unwrap()).await.unwrap();
         let (net, client_id) = (Client::new(identity), context.secret.grant().unwrap().client(1).0);
         let ask = async |number, file: &firefly_proto::meta::Inode, ticket, client_id| {

@@ -17,7 +17,7 @@ pub(crate) fn destroy_from(cluster: &Cluster, path: &str, offset: u64) {
     let options = crate::faults::client(cluster);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let fs = Fs3::connect(options.clone()).await.unwrap();
-        let inode = fs.stat_path(&Credentials::ROOT, path, true).await.unwrap();
+        let inode = fs.resolve(&Credentials::ROOT, path.as_bytes(), true).await.unwrap();
         let layout = inode.layout.unwrap();
         let layout =
             Layout::new(layout.chunk_bytes, layout.chains.into_iter().map(ChainId).collect()).unwrap();

@@ -164,7 +164,6 @@ fn a_new_mount_replaces_one_that_is_in_use() {
     assert_ne!(fs::metadata(&at).unwrap().dev(), device);
     let there: Vec<_> = mounts().unwrap().into_iter().filter(|mount| mount.mountpoint == at).collect();
     assert!(there.len() == 1 && there[0].options.contains("noexec"), "{there:?}");
-    assert!(!fs3_mount::stats(&at).unwrap().io_uring);
 
     // The file is still open and locked, and what was not synced is there.
     log.write_all(b"after").unwrap();

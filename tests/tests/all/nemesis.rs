@@ -301,7 +301,7 @@ fn run(
             let plan = Arc::clone(&plan);
             nemesis.rig.lab.spawn(server, move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-                runtime.block_on(plan.run(u64::from(server), 4, 0))
+                runtime.block_on(plan.run_reader(u64::from(server), 4))
             })
         })
         .collect();

@@ -20,7 +20,7 @@ fn readers_fetch_each_byte_once_and_see_later_writes() {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let (fs, who) = (cluster.client().await, &Credentials::ROOT);
         for (name, later_byte) in [("unchanged", 1), ("changed", 2)] {
-            let id = fs.stat_path(who, &format!("/{name}"), true).await.unwrap().inode_id;
+            let id = fs.resolve(who, format!("/{name}").as_bytes(), true).await.unwrap().inode_id;
             let (_, file) = fs.open(who, id, OpenMode::default()).await.unwrap();
             for nth in 0..READS {
                 let bytes = file.read_at((nth * READ_BYTES) as u64, READ_BYTES, false).await.unwrap();

@@ -55,7 +55,7 @@ fn a_scheduled_snapshot_holds_space_that_is_reported_checked_and_never_collected
     schedule(&["show", "/home"]).fails(1, "has no snapshot schedule");
     let name = snapshots().remove(0).name;
 
-    let removed = runtime.block_on(fs.stat_path(&Credentials::ROOT, "/home/sub/removed", false)).unwrap();
+    let removed = runtime.block_on(fs.resolve(&Credentials::ROOT, b"/home/sub/removed", false)).unwrap();
     fs::remove_dir_all(home.join("sub")).unwrap();
     fs::remove_file(home.join("inline")).unwrap();
     File::options().append(true).open(home.join("appended")).unwrap().write_all(b"more").unwrap();
@@ -102,7 +102,7 @@ fn files_that_were_sized_before_they_were_written_are_erasure_coded() {
         file.write_all(&[7; BYTES]).unwrap();
     }
     for name in ["truncated", "preallocated"] {
-        let inode = || runtime.block_on(fs.stat_path(&Credentials::ROOT, name, false)).unwrap();
+        let inode = || runtime.block_on(fs.resolve(&Credentials::ROOT, name.as_bytes(), false)).unwrap();
         eventually("the file is erasure-coded", || !inode().coded.is_empty());
         assert!(!inode().has_holes && fs::read(mount.join(name)).unwrap() == [7; BYTES]);
     }

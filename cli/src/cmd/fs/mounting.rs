@@ -106,8 +106,7 @@ fn print_stats(found: Vec<(PathBuf, MountStats)>, global: &Global) -> Result<()>
         println!("{NO_MOUNT}");
         return Ok(());
     }
-    let mut out =
-        table(&["MOUNT", "FETCHED", "DELIVERED", "WRITTEN", "RETRIES", "LONGEST PAUSE", "TRANSPORT"]);
+    let mut out = table(&["MOUNT", "FETCHED", "DELIVERED", "WRITTEN", "RETRIES", "LONGEST PAUSE"]);
     for (dir, s) in &found {
         let reads = s.operations.iter().filter(|it| matches!(&*it.operation, "read" | "ring_read"));
         out.add_row([
@@ -117,7 +116,6 @@ fn print_stats(found: Vec<(PathBuf, MountStats)>, global: &Global) -> Result<()>
             ByteSize(s.bytes_written).to_string(),
             s.retries.to_string(),
             format!("{} ms", s.longest_pause_ms),
-            if s.io_uring { "io_uring" } else { "/dev/fuse" }.to_owned(),
         ]);
     }
     println!("{out}");

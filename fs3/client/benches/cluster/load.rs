@@ -76,7 +76,7 @@ fn until(seconds: f64) -> impl Fn(u64) -> bool + Send + Sync + 'static {
 /// A file of `bytes` zeros that were never written, or the one that is there.
 pub(crate) async fn open(client: &Fs3, path: &str, bytes: u64) -> (Arc<File>, bool) {
     let who = Credentials::ROOT;
-    if let Ok(inode) = client.stat_path(&who, path, true).await
+    if let Ok(inode) = client.resolve(&who, path.as_bytes(), true).await
         && inode.length == bytes
     {
         let mode = OpenMode { write: true, read: true, ..OpenMode::default() };
@@ -85,7 +85,7 @@ pub(crate) async fn open(client: &Fs3, path: &str, bytes: u64) -> (Arc<File>, bo
         file.read_at(0, BLOCK, true).await.expect("the file can be read");
         return (Arc::new(file), true);
     }
-    let file = client.create_path(&who, path, 0o644).await.expect("the file can be made");
+    let file = client.create_at(&who, path.as_bytes(), 0o644).await.expect("the file can be made");
     file.extend(bytes).await.expect("the file can have this size");
     file.fsync().await.expect("its length can be flushed");
     (Arc::new(file), false)

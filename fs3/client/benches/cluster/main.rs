@@ -139,7 +139,7 @@ async fn reads(settings: &Settings, disk: &Raw, table: &mut Table, in_order: boo
         load::write_through(&cluster, &client, &fresh, WRITES).await;
     }
     // Made last, so that it is whole if it is there.
-    let worn = match client.stat_path(&fs3_client::Credentials::ROOT, "/worn", true).await {
+    let worn = match client.resolve(&fs3_client::Credentials::ROOT, b"/worn", true).await {
         _ if !in_order => None,
         Ok(_) => Some(load::open(&client, "/worn", bytes).await.0),
         Err(_) => {

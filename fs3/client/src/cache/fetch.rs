@@ -49,7 +49,7 @@ impl MetaCache {
         (dir, name): (u64, &[u8]),
         flush: impl Future<Output = Result<(), FsError>>,
     ) -> Option<Result<(), FsError>> {
-        let (cursor, limit) = self.plan_page(dir, name).filter(|_| connection.answers_recalls())?;
+        let (cursor, limit) = self.plan_page(dir, name)?;
         if !self.has_listing(dir)
             && self.has_deferred(dir)
             && let Err(error) = flush.await

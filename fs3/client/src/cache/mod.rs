@@ -284,7 +284,7 @@ impl MetaCache {
     /// are cached.
     pub(crate) fn open(&self, who: &Credentials, id: u64, rights: u32) -> Option<(Inode, OpenUnderLease)> {
         let (state, now) = (&mut *lock(&self.0), clock::now());
-        // A server that renews no leases would not keep the file for this handle.
+        // Only a lease that polls renew keeps the file for this handle.
         let is_usable = |attr: &Inode| attr.lease_generation > 0 && attr.kind() == InodeKind::File;
         let mut attr = state.attributes(id, now).filter(|attr| is_usable(attr) && who.may(attr, rights))?;
         let node = state.table.peek(id, now)?;

@@ -4,7 +4,7 @@ use super::state::State;
 use crate::capacity::reservations::{QuotaUser, Resource, Scope};
 use crate::inode::OpenInode;
 use crate::{FsError, clock};
-use firefly_proto::meta::{PendingFreeReply, PendingFreeRequest, RoomReply, RoomRequest};
+use firefly_proto::meta::{PendingFreeReply, PendingFreeRequest};
 use firefly_proto::methods::meta as method;
 use firefly_types::{ErrorKind, Nanos};
 use std::sync::Arc;
@@ -54,9 +54,6 @@ impl OpenInode {
                 (quota_scope(&state), state.length_limit())
             };
             match self.shared.reservations.request_quota(scope, end.saturating_sub(covered), true).await {
-                Err(error) if error.kind() == ErrorKind::Unsupported => {
-                    return self.request_length_limit(end).await;
-                }
                 Err(error) if error.kind() == ErrorKind::QuotaExceeded && !self.has_pending_create() => {
                     // Another node may have extended the file, or moved it to another quota.
                     self.learn(&self.shared.meta.fetch_attr(self.id).await?);
@@ -73,33 +70,17 @@ impl OpenInode {
         Err(FsError::invalid(ErrorKind::Unavailable, message))
     }
 
-    /// Asks a server of 0.2.0, which grants no reservations, how long the file may become.
-    async fn request_length_limit(&self, end: u64) -> Result<(), FsError> {
-        self.flush_create().await?;
-        let request = |caller| RoomRequest { caller: Some(caller), inode_id: self.id, length: end };
-        let reply: RoomReply =
-            self.shared.meta.connection.ask("checking a quota", method::ROOM, request).await?;
-        self.state().reserved_length = reply.length;
-        if end <= reply.length {
-            return Ok(());
-        }
-        let message = format!("cannot extend inode {}: quota exceeded", self.id);
-        Err(FsError::invalid(ErrorKind::QuotaExceeded, message))
-    }
-
     /// Takes disk space for a buffered write. False: the write must reach storage before it returns.
     pub(crate) fn take_space(&self, len: usize) -> bool {
-        // Inline data go to the metadata store. Without leases, no poll renews the grant.
-        self.state().may_be_inline()
-            || self.shared.leases.is_disabled()
-            || self.shared.space_grant.take(len as u64)
+        // Inline data go to the metadata store.
+        self.state().may_be_inline() || self.shared.space_grant.take(len as u64)
     }
 
     /// Handles ENOSPC from storage. True: deleted files are about to free space, so try the write again.
     pub(super) async fn wait_for_space(&self, first_refusal: Nanos) -> bool {
         let (shared, meta) = (&self.shared, &self.shared.meta);
         shared.space_grant.revoke();
-        if shared.leases.is_disabled() || clock::now().since(first_refusal) >= MAX_SPACE_WAIT {
+        if clock::now().since(first_refusal) >= MAX_SPACE_WAIT {
             return false;
         }
         // The server must know of this client's own deletions.

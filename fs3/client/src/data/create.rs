@@ -208,7 +208,7 @@ impl OpenInode {
             Err(missing) if missing.kind() == NotFound => {}
             Err(other) => return Err(other),
         }
-        // Only servers of 0.2.0 refuse for quota or space. The other errors would make no sense from `write` or `close`.
+        // Errors other than a lack of quota or space would make no sense from `write` or `close`.
         let kind = if matches!(error.kind(), QuotaExceeded | NoSpace) { error.kind() } else { Internal };
         let name = String::from_utf8_lossy(&pending.name);
         let lost = FsError::invalid(

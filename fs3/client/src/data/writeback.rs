@@ -224,10 +224,7 @@ impl OpenInode {
     async fn write(&self, mut update: Update, payload: Buf, truncate_epoch: u64) -> Result<(), FsError> {
         let chunk_start = u64::from(update.chunk.index) * u64::from(update.chunk_bytes);
         let offset = chunk_start + u64::from(update.offset);
-        // Without recalls, this client does not learn of truncations in time.
-        if !self.shared.leases.is_disabled() {
-            update.expected_length = (self.state().required(chunk_start..offset) - chunk_start) as u32;
-        }
+        update.expected_length = (self.state().required(chunk_start..offset) - chunk_start) as u32;
         match self.store(update, payload, truncate_epoch).await {
             Err(error) if error.kind() == ErrorKind::NotFound && update.expected_length > 0 => {
                 return Err(

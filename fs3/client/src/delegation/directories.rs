@@ -178,7 +178,7 @@ impl Delegations {
             _ => self.threshold,
         };
         *dir = Dir::Counting { since, changed };
-        if changed >= threshold && self.is_enabled.load(Ordering::Relaxed) && self.leases.is_active() {
+        if changed >= threshold && self.leases.is_active() {
             *dir = Dir::Acquiring;
             let prefetch =
                 if intent == Intent::Remove { dirs.plan_prefetch(&self.cache, id, now) } else { Vec::new() };

@@ -54,8 +54,6 @@ pub(crate) struct Delegations {
     threshold: u32,
     /// Set by [`Fs3::defer_changes`](crate::Fs3::defer_changes).
     defers_changes: AtomicBool,
-    /// The server accepts batches.
-    is_enabled: AtomicBool,
     /// Time of the last locally acknowledged operation.
     last_used: AtomicU64,
     dirs: Mutex<Directories>,
@@ -85,7 +83,6 @@ impl Delegations {
             loss_handler,
             threshold,
             defers_changes: AtomicBool::new(false),
-            is_enabled: AtomicBool::new(false),
             last_used: AtomicU64::new(0),
             dirs: Mutex::default(),
             acquired: Notify::new(),
@@ -99,10 +96,6 @@ impl Delegations {
     /// Deferred operations hold this lock until they are in the journal, so a recall misses none.
     fn lock(&self) -> MutexGuard<'_, Directories> {
         lock(&self.dirs)
-    }
-
-    pub(crate) fn set_enabled(&self, is_enabled: bool) {
-        self.is_enabled.store(is_enabled, Ordering::Relaxed);
     }
 
     pub(crate) fn defer_changes(&self) {

@@ -111,9 +111,6 @@ pub(crate) struct Leases {
     recalled: RwLock<RecallLog>,
     held: Mutex<LeasedInodes>,
     cache: OnceLock<Arc<dyn Cache>>,
-    /// Set if the server grants no leases, as one of 0.2.0 does until the upgrade is finalised. Cached state then
-    /// never expires.
-    is_disabled: OnceLock<()>,
 }
 
 impl RequestStamp {
@@ -130,14 +127,6 @@ impl Leases {
         RequestStamp { at: now(), recalls }
     }
 
-    pub(crate) fn is_disabled(&self) -> bool {
-        self.is_disabled.get().is_some()
-    }
-
-    pub(crate) fn disable(&self) {
-        let _ = self.is_disabled.set(());
-    }
-
     /// Fails all reads and writes from now on, because the server has refused the access key.
     pub(crate) fn revoke(&self, error: FsError) {
         let _ = self.revoked.set(error);
@@ -151,7 +140,7 @@ impl Leases {
     /// Whether the server still waits for this client's acknowledgements. Only then may it use
     /// caches and send data.
     pub(crate) fn is_active(&self) -> bool {
-        self.is_disabled() || now() < self.active_until()
+        now() < self.active_until()
     }
 
     /// Waits until the client is active.
@@ -190,9 +179,6 @@ impl Leases {
 
     /// Waits until the client expires.
     pub(crate) async fn expired(&self) {
-        if self.is_disabled() {
-            std::future::pending::<()>().await;
-        }
         let expiries = self.expiries();
         while self.is_active_since(expiries) {
             tokio::time::sleep(self.active_until().since(now()).max(Duration::from_millis(1))).await;
@@ -200,9 +186,6 @@ impl Leases {
     }
 
     fn valid_until(&self, recalled: &RecallLog, inode: &Inode, sent: RequestStamp) -> Nanos {
-        if self.is_disabled() {
-            return Nanos(u64::MAX);
-        }
         if inode.lease_ms == 0 || recalled.is_newer(inode.inode_id, sent) {
             return Nanos::ZERO;
         }

@@ -48,7 +48,7 @@ impl Leases {
     /// Tells the server to stop waiting for this client.
     pub(crate) async fn leave(&self, connection: &Connection) {
         let leaving = poll(connection, WatchRequest { leaving: true, ..Default::default() });
-        if !self.is_disabled() && !matches!(tokio::time::timeout(POLL_TIMEOUT, leaving).await, Ok(Ok(_))) {
+        if !matches!(tokio::time::timeout(POLL_TIMEOUT, leaving).await, Ok(Ok(_))) {
             tracing::debug!("cannot notify the metadata server of this client's shutdown");
         }
     }

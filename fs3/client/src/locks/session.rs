@@ -8,7 +8,7 @@ use firefly_proto::meta::{
     LockRenewReply, LockRenewRequest,
 };
 use firefly_proto::methods::locks as method;
-use firefly_types::{ErrorKind, Nanos};
+use firefly_types::Nanos;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -178,19 +178,12 @@ impl Locks {
         Ok(())
     }
 
-    pub(crate) async fn are_supported(&self) -> bool {
-        let reply = self.send_renewal("checking for file lock support", 0).await;
-        !reply.is_err_and(|error| error.kind() == ErrorKind::Unsupported)
-    }
-
-    async fn send_renewal(&self, what: &str, session: u64) -> Result<LockRenewReply, FsError> {
-        let request = |caller| LockRenewRequest { caller: Some(caller), tenure: session };
-        self.connection.ask(what, method::RENEW, request).await
-    }
-
     async fn renew(&self, session: u64) -> Result<(), FsError> {
         let sent = now();
-        if self.send_renewal("renewing the lock session", session).await?.known {
+        let request = |caller| LockRenewRequest { caller: Some(caller), tenure: session };
+        let reply: LockRenewReply =
+            self.connection.ask("renewing the lock session", method::RENEW, request).await?;
+        if reply.known {
             let state = self.state();
             state.session.renewed(sent, state.lapse_ms);
         } else {

@@ -6,7 +6,6 @@ use crate::connection::reply_inode;
 use crate::{Credentials, Fs3, FsError, Inode, Orphan};
 use firefly_proto::meta::{AdoptRequest, DiscardReply, DiscardRequest, InodeReply, Layout, OrphanedData};
 use firefly_proto::methods::meta as method;
-use firefly_types::ErrorKind;
 
 /// Orphans in one request. With the longest layouts they still fit in its head.
 const BATCH: usize = 64;
@@ -74,11 +73,6 @@ impl Fs3 {
         loop {
             match self.shared.meta.ask("checking orphaned data", method::DISCARD, who, request).await {
                 Ok(DiscardReply { pending: true, .. }) => {}
-                Err(error) if error.kind() == ErrorKind::Unsupported => {
-                    let why = "cannot delete or salvage orphaned data: the metadata server is too old to check that no \
-                               file refers to them; upgrade it first";
-                    return Err(FsError::invalid(ErrorKind::Unsupported, why.to_owned()));
-                }
                 done => return done,
             }
         }

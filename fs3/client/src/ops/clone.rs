@@ -47,7 +47,7 @@ impl File {
     /// them.
     pub async fn clone_range(&self, from: &File, at: u64, len: u64) -> Result<Option<u64>, FsError> {
         let (inode, source) = (&self.inode, &from.inode);
-        if inode.id == source.id || inode.shared.leases.is_disabled() {
+        if inode.id == source.id {
             return Ok(None);
         }
         source.flush().await?;
@@ -124,8 +124,9 @@ impl Fs3 {
     /// that starts after the call returns. A directory tree is not a snapshot: this holds for each
     /// file separately. The tree appears at `to` only when it is complete.
     pub async fn clone_path(&self, who: &Credentials, from: &str, to: &str) -> Result<Cloned, FsError> {
-        let original = self.stat_path(who, from, true).await?;
-        let (parent, name) = self.parent_of(who, to).await?;
+        let original = self.resolve(who, from.as_bytes(), true).await.map_err(|error| about(from, error))?;
+        let (parent, name) = self.locate(who, to.as_bytes()).await.map_err(|error| about(to, error))?;
+        let name = str::from_utf8(name).expect("a part of `to` between slashes");
         match self.lookup(who, parent.inode_id, name.as_bytes()).await {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(about(to, error)),

@@ -23,11 +23,6 @@ impl OpenFiles for Shared {
 }
 
 impl Fs3 {
-    /// Whether the metadata server supports file locks. One of 0.2.0 does not until the upgrade is finalised.
-    pub async fn offers_locks(&self) -> bool {
-        self.shared.locks.are_supported().await
-    }
-
     /// Takes or converts a lock. If `waits`, it blocks until the lock is free or `interrupted`
     /// resolves. The lock lasts as long as the returned session.
     pub async fn lock(

@@ -145,7 +145,7 @@ impl Fs3 {
     /// Whether the file has other writers and has grown here since the request. The combined size may be one that the
     /// file never had. `nth` counts the retries.
     fn is_mixed(&self, attr: &Inode, asked: RequestStamp, nth: u32) -> bool {
-        let is_shared = attr.lease_ms == 0 && !self.shared.leases.is_disabled();
+        let is_shared = attr.lease_ms == 0;
         let open = if is_shared && nth < MAX_READ_RETRIES { self.shared.find(attr.inode_id) } else { None };
         open.is_some_and(|open| open.state().has_grown_since(asked))
     }

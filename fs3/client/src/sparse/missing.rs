@@ -16,7 +16,7 @@ use std::time::Duration;
 /// Reads of a file that keeps changing, after which its data count as lost all the same.
 const MAX_MISSES: u32 = 16;
 
-/// Between those reads. A mount of an older release reports a punched hole only after it has removed the chunks.
+/// The pause between those reads, in which a concurrent change can finish.
 const MISS_PAUSE: Duration = Duration::from_millis(20);
 
 /// The byte ranges of a file that may be absent on storage. Where the server sends no valid map, that is all of them.

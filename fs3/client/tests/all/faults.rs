@@ -98,7 +98,7 @@ async fn a_cancelled_fsync_does_not_block_the_next() {
         .expect("the chunk stays in flight")
         .unwrap();
     assert_eq!(fs.stats().dirty_bytes, 0);
-    assert_eq!(cluster.connect().await.read_file(&ME, "/f").await.unwrap(), b"newer");
+    assert_eq!(cluster.connect().await.read_all(&ME, b"/f").await.unwrap(), b"newer");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -130,10 +130,10 @@ async fn corrupt_bytes_are_fetched_from_another_replica() {
     let cluster = Cluster::start().await;
     let fs = cluster.connect().await;
     let data = pattern(5000, 3);
-    fs.write_file(&ME, "/a", &data).await.unwrap();
+    fs.write_all(&ME, b"/a", &data).await.unwrap();
     cluster.storage.state.lock().unwrap().corrupt_targets.insert(11);
     for _ in 0..4 {
-        assert_eq!(fs.read_file(&ME, "/a").await.unwrap(), data);
+        assert_eq!(fs.read_all(&ME, b"/a").await.unwrap(), data);
     }
     assert!(fs.stats().checksum_mismatches > 0, "the spread never asked the corrupt replica");
 
@@ -142,13 +142,13 @@ async fn corrupt_bytes_are_fetched_from_another_replica() {
         Fs3::connect(fs3_client::ClientOptions { verify_reads: false, ..cluster.options() }).await.unwrap();
     let mut wrong = 0;
     for _ in 0..4 {
-        wrong += u32::from(careless.read_file(&ME, "/a").await.unwrap() != data);
+        wrong += u32::from(careless.read_all(&ME, b"/a").await.unwrap() != data);
     }
     assert!(wrong > 0);
 
     // Both bad: an error, never bytes.
     cluster.storage.state.lock().unwrap().corrupt_targets.insert(12);
-    assert_eq!(fs.read_file(&ME, "/a").await.unwrap_err().kind(), ErrorKind::Corrupt);
+    assert_eq!(fs.read_all(&ME, b"/a").await.unwrap_err().kind(), ErrorKind::Corrupt);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -156,10 +156,10 @@ async fn a_replica_whose_bytes_are_damaged_is_told_to_repair_them() {
     let cluster = Cluster::start().await;
     let fs = cluster.connect().await;
     let data = pattern(5000, 3);
-    fs.write_file(&ME, "/a", &data).await.unwrap();
+    fs.write_all(&ME, b"/a", &data).await.unwrap();
     // No other replica could help: the same one must be asked again.
     cluster.storage.state.lock().unwrap().damaged_targets.extend([11, 12]);
-    assert_eq!(fs.read_file(&ME, "/a").await.unwrap(), data);
+    assert_eq!(fs.read_all(&ME, b"/a").await.unwrap(), data);
     let stats = fs.stats();
     assert!(stats.checksum_mismatches > 0 && stats.replica_switches == 0, "{stats:?}");
 }
@@ -169,9 +169,9 @@ async fn reads_are_spread_and_a_dirty_replica_sends_them_to_the_tail() {
     let cluster = Cluster::start().await;
     let fs = cluster.connect().await;
     let data = pattern(100, 5);
-    fs.write_file(&ME, "/a", &data).await.unwrap();
+    fs.write_all(&ME, b"/a", &data).await.unwrap();
     for _ in 0..8 {
-        assert_eq!(fs.read_file(&ME, "/a").await.unwrap(), data);
+        assert_eq!(fs.read_all(&ME, b"/a").await.unwrap(), data);
     }
     {
         let mut state = cluster.storage.state.lock().unwrap();
@@ -180,7 +180,7 @@ async fn reads_are_spread_and_a_dirty_replica_sends_them_to_the_tail() {
         state.reads_by_target.clear();
     }
     for _ in 0..4 {
-        assert_eq!(fs.read_file(&ME, "/a").await.unwrap(), data);
+        assert_eq!(fs.read_all(&ME, b"/a").await.unwrap(), data);
     }
     let state = cluster.storage.state.lock().unwrap();
     assert_eq!(state.reads_by_target[&12], 4);
@@ -294,4 +294,15 @@ async fn strangers_are_refused_with_a_clear_sentence() {
     options.identity.cluster = firefly_types::ClusterId(43);
     let error = Fs3::connect(options).await.err().expect("another cluster");
     assert!(error.to_string().contains("belongs to cluster"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_with_an_unfinished_upgrade_is_refused() {
+    let cluster = Cluster::start().await;
+    cluster.meta.state.lock().unwrap().is_outdated = true;
+    let error = Fs3::connect(cluster.options()).await.err().unwrap();
+    assert!(
+        error.kind() == ErrorKind::Unsupported && error.to_string().contains("ff upgrade finish"),
+        "{error}"
+    );
 }

@@ -31,10 +31,10 @@ async fn buffered_bytes_and_length_are_seen_at_once_and_published_at_close() {
     assert_eq!(&*second.read_at(0, 100, false).await.unwrap(), b"\0\0\0\0\0\0\0\0\0\0hello");
     assert_eq!(other.getattr(file.inode_id()).await.unwrap().length, 0);
     file.flush().await.unwrap();
-    assert_eq!(other.read_file(&ME, "/f").await.unwrap(), b"\0\0\0\0\0\0\0\0\0\0hello");
+    assert_eq!(other.read_all(&ME, b"/f").await.unwrap(), b"\0\0\0\0\0\0\0\0\0\0hello");
     file.close().await.unwrap();
     second.close().await.unwrap();
-    assert!(cluster.meta.state.lock().unwrap().sessions.is_empty());
+    cluster.wait_for_closes().await;
     assert_eq!(fs.stats().dirty_bytes, 0);
 }
 
@@ -58,7 +58,7 @@ async fn sequential_small_writes_become_whole_chunks_on_both_chains() {
         assert!(sizes.iter().filter(|s| **s == CHUNK).count() >= 6, "{sizes:?}");
         assert!(state.chunks.keys().any(|(t, _)| *t == 11) && state.chunks.keys().any(|(t, _)| *t == 22));
     }
-    assert!(fs.read_file(&ME, "/f").await.unwrap() == data);
+    assert!(fs.read_all(&ME, b"/f").await.unwrap() == data);
 }
 
 /// Random operations of two handles against a flat model, as fsx does on a mount.
@@ -138,7 +138,7 @@ async fn random_operations_match_a_flat_model() {
     first.close().await.unwrap();
     second.close().await.unwrap();
     let other = cluster.connect().await;
-    assert!(other.read_file(&ME, "/f").await.unwrap() == model);
+    assert!(other.read_all(&ME, b"/f").await.unwrap() == model);
     assert_eq!(fs.stats().dirty_bytes, 0);
 }
 
@@ -174,7 +174,7 @@ async fn o_trunc_drops_what_waits_and_starts_a_new_generation() {
     assert_eq!(&*old.read_at(0, 100, false).await.unwrap(), b"\0\0new");
     new.close().await.unwrap();
     old.close().await.unwrap();
-    assert_eq!(fs.read_file(&ME, "/f").await.unwrap(), b"\0\0new");
+    assert_eq!(fs.read_all(&ME, b"/f").await.unwrap(), b"\0\0new");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -206,7 +206,7 @@ async fn an_unlinked_file_stays_readable_until_closed() {
     fs.unlink(&ME, ROOT, b"f", false).await.unwrap();
     file.fsync().await.unwrap();
     assert_eq!(&*file.read_at(0, 100, true).await.unwrap(), b"still here");
-    assert_eq!(fs.read_file(&ME, "/f").await.unwrap_err().kind(), ErrorKind::NotFound);
+    assert_eq!(fs.read_all(&ME, b"/f").await.unwrap_err().kind(), ErrorKind::NotFound);
     file.close().await.unwrap();
 }
 
@@ -214,22 +214,22 @@ async fn an_unlinked_file_stays_readable_until_closed() {
 async fn paths_follow_links_list_and_remove_trees() {
     let cluster = Cluster::start().await;
     let fs = cluster.connect().await;
-    fs.mkdir_all(&ME, "/a/b/c", 0o755).await.unwrap();
-    fs.mkdir_all(&ME, "/a/b", 0o755).await.unwrap();
-    fs.write_file(&ME, "/a/b/c/f", b"x").await.unwrap();
-    let a = fs.stat_path(&ME, "/a", true).await.unwrap().inode_id;
+    fs.create_dirs(&ME, b"/a/b/c", 0o755).await.unwrap();
+    fs.create_dirs(&ME, b"/a/b", 0o755).await.unwrap();
+    fs.write_all(&ME, b"/a/b/c/f", b"x").await.unwrap();
+    let a = fs.resolve(&ME, b"/a", true).await.unwrap().inode_id;
     fs.symlink(&ME, a, b"link", b"b/./c").await.unwrap();
     fs.symlink(&ME, a, b"up", b"../a/b").await.unwrap();
     fs.symlink(&ME, a, b"loop", b"loop").await.unwrap();
-    assert_eq!(fs.read_file(&ME, "/a/link/f").await.unwrap(), b"x");
-    assert_eq!(fs.read_file(&ME, "/a/up/c/../../up/c/f").await.unwrap(), b"x");
-    assert_eq!(fs.stat_path(&ME, "/a/loop", true).await.unwrap_err().kind(), ErrorKind::Loop);
-    assert_eq!(fs.stat_path(&ME, "/a/b/c/f/g", true).await.unwrap_err().kind(), ErrorKind::NotDirectory);
-    let names: Vec<_> = fs.list(&ME, "/a").await.unwrap().into_iter().map(|e| e.name).collect();
+    assert_eq!(fs.read_all(&ME, b"/a/link/f").await.unwrap(), b"x");
+    assert_eq!(fs.read_all(&ME, b"/a/up/c/../../up/c/f").await.unwrap(), b"x");
+    assert_eq!(fs.resolve(&ME, b"/a/loop", true).await.unwrap_err().kind(), ErrorKind::Loop);
+    assert_eq!(fs.resolve(&ME, b"/a/b/c/f/g", true).await.unwrap_err().kind(), ErrorKind::NotDirectory);
+    let names: Vec<_> = fs.list_inode(&ME, a).await.unwrap().into_iter().map(|e| e.name).collect();
     assert_eq!(names, [b"b".to_vec(), b"link".to_vec(), b"loop".to_vec(), b"up".to_vec()]);
-    assert_eq!(fs.remove_path(&ME, "/a", false).await.unwrap_err().kind(), ErrorKind::IsDirectory);
-    assert_eq!(fs.remove_path(&ME, "/a", true).await.unwrap(), 7);
-    assert_eq!(fs.stat_path(&ME, "/a", true).await.unwrap_err().kind(), ErrorKind::NotFound);
+    assert_eq!(fs.remove_at(&ME, b"/a", false).await.unwrap_err().kind(), ErrorKind::IsDirectory);
+    assert_eq!(fs.remove_at(&ME, b"/a", true).await.unwrap(), 7);
+    assert_eq!(fs.resolve(&ME, b"/a", true).await.unwrap_err().kind(), ErrorKind::NotFound);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -306,7 +306,7 @@ async fn reading_opens_a_session_only_if_it_takes_long() {
     fs.unlink(&ME, ROOT, b"f", false).await.unwrap();
     assert_eq!(fs.getattr(file.inode_id()).await.unwrap().length, 5);
     long.close().await.unwrap();
-    assert!(cluster.meta.state.lock().unwrap().sessions.is_empty());
+    cluster.wait_for_closes().await;
     assert_eq!(sessions(), 1);
 }
 
@@ -376,7 +376,7 @@ async fn overwrites_wait_for_storage_and_together_for_their_time() {
     file.fdatasync().await.unwrap();
     assert_eq!(syncs(), before);
     let other = cluster.connect().await;
-    let found = other.read_file(&ME, "/f").await.unwrap();
+    let found = other.read_all(&ME, b"/f").await.unwrap();
     assert_eq!((found[4096], found[8192]), (2, 3));
     // The length, they do.
     file.write_at(4096 * many as u64, &[4], Durability::DataSynced).await.unwrap();

@@ -13,8 +13,8 @@ async fn an_open_file_never_reads_the_next_snapshot_in_its_slot() {
     let cluster = Cluster::start().await;
     let (fs, view) = (cluster.connect().await, View::Snapshot(1).of(InodeId(5)).0);
     let take_snapshot = async |snapshot_id: u64, contents: &str| {
-        fs.write_file(&ME, contents, contents.as_bytes()).await.unwrap();
-        let live = fs.stat_path(&ME, contents, true).await.unwrap();
+        fs.write_all(&ME, contents.as_bytes(), contents.as_bytes()).await.unwrap();
+        let live = fs.resolve(&ME, contents.as_bytes(), true).await.unwrap();
         let hole_map = Some(ByteRanges::default());
         let inode = Inode { inode_id: view, snapshot_id, version: snapshot_id, hole_map, ..live };
         cluster.meta.state.lock().unwrap().inodes.insert(view, inode);

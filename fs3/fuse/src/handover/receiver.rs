@@ -77,7 +77,6 @@ fn explain_disconnect(error: io::Error) -> io::Error {
 /// exit. `path` must contain no symbolic links, and `options` must be those of the mount. `fs` only
 /// supplies the cluster and client options: the mount keeps its own client ([`Mounted::fs`]).
 pub async fn take_over(fs: &Fs3, path: &Path, options: MountOptions) -> Result<Mounted, TakeOverError> {
-    let has_locks = fs.offers_locks().await;
     let mut stream = connect(path)?;
     let old_process =
         wire::peer(&stream)?.and_then(Pid::from_raw).map(|pid| pidfd_open(pid, PidfdFlags::empty()));
@@ -101,7 +100,7 @@ pub async fn take_over(fs: &Fs3, path: &Path, options: MountOptions) -> Result<M
     }
     let rings = Address::new(&state.rings).and_then(|address| Some((descriptors.pop()?.into(), address)));
     let client = fs.successor(&state.client).await.map_err(io::Error::other)?;
-    let core = Arc::new(Core::new(client.fs(), tokio::runtime::Handle::current(), options, has_locks));
+    let core = Arc::new(Core::new(client.fs(), tokio::runtime::Handle::current(), options));
     crate::coherence::connect(&core);
     let ready = |notifier| core.set_notifier(notifier);
     let Some(session) = Session::inherit(core.clone(), path, state.session, descriptors, ready)? else {

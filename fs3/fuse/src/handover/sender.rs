@@ -123,9 +123,7 @@ async fn decline(mut stream: UnixStream, verdict: Verdict, why: io::Error) -> io
 }
 
 fn obstacle(core: &Core) -> Option<&'static str> {
-    if !core.fs.has_leases() {
-        Some("the mount was created before `ff upgrade finish`")
-    } else if std::process::id() == 1 {
+    if std::process::id() == 1 {
         Some("the mount process is PID 1 of a container, which would exit with it")
     } else if core.mappings.is_tracking() {
         Some("a program has a writable mapping of a file that another node writes too")

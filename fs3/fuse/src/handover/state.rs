@@ -87,7 +87,7 @@ struct OpenDir {
     inode: u64,
     #[prost(message, required, tag = "3")]
     listed: ListedState,
-    // Tag 4 is reserved: 0.4.0 marks handles that use the kernel's listing cache.
+    // Tag 4 is reserved.
 }
 
 impl OpenState {
@@ -159,20 +159,9 @@ mod tests {
         let locks = field(5, &[&field(1, &[&[8, 9]]), &lane(2), &[24, 3, 32, 4, 40, 5, 48, 6]]);
         let failure = field(4, &[&[8, 7], &field(2, &[b"why"]), &[24, 1]]);
         let file = field(2, &[&field(1, &[&[8, 9]]), &[16, 2, 24, 1], &failure]);
-        let begun = field(4, &[&[8, 4], &field(2, &[b"\x05"])]);
-        let listed = field(
-            3,
-            &[
-                &[8, 1],
-                &field(2, &[&[16, 9]]),
-                &field(3, &[b"\x03"]),
-                &begun,
-                &[40, 1, 48, 6, 58, 1, 7, 64, 8],
-            ],
-        );
+        let listed = field(3, &[&[8, 1], &field(2, &[&[16, 9]]), &[40, 1, 48, 6, 58, 1, 7, 64, 8]]);
         let attributes = field(2, &[&[8, 1, 16, 2, 24, 3, 32, 4], &field(5, &[&[8, 5]])]);
-        let known =
-            field(4, &[&[8, 9], &attributes, &[24, 1], &field(4, &[&[8, 4, 16, 5]]), &field(5, &[&[8, 9]])]);
+        let known = field(4, &[&[8, 9], &attributes, &field(4, &[&[8, 4, 16, 5]]), &field(5, &[&[8, 9]])]);
         let unanswered = field(8, &[&[8, 1], &field(2, &[b"\x02"])]);
         let fenced = field(1, &[&[8, 1, 16, 2], &field(3, &[b"\x03"]), &[32, 4]]);
         let fence =
@@ -219,10 +208,10 @@ mod tests {
             "loss: \"last\", unsynced: Some(\"first\"), lost_names: [Name { parent: 5, name: [] }] }) }, rings: [4]",
             "session: 2, writes: true, failure: Some(Failure { kind: 7, message: \"why\", is_reported: true })",
             "handle: 1, inode: 2, listed: ListedState { first: 1",
-            "before: [3], begun: [Begun { first: 4, cursor: [5] }], end: true, parent: 6, cursors: [[7]], skipped: 8",
+            "end: true, parent: 6, cursors: [[7]], skipped: 8",
             "file: 1, inode: 2, whole: true, owner: 4, is_lost: true",
             "data: 1, generation: 2, version: 3, length: 4",
-            "recalled: true, names: [Believed { hash: 4, millis: 5 }]",
+            "names: [Believed { hash: 4, millis: 5 }]",
             "thread: 1, new_name: Some(2), is_stat: true, name: Some(4), is_past_first_name: true, missing: Some(6)",
             "thread: 1, last: [RecentLookup { inode: 1, name: Some(2), is_cached: true }]",
             "Aliases { inodes: [1], name: 2, which: 3 }) }], paused: 7",

@@ -164,7 +164,7 @@ fn a_large_write_costs_one_copy() {
         for (name, flags, sizes, copied_twice) in cases {
             let (len, (_, copied)) = (sizes.iter().sum(), kernel.write_file(name, flags, &data, sizes).await);
             assert_eq!(copied, len + copied_twice, "{name}");
-            let stored = kernel.fs.read_file(&Credentials::ROOT, &format!("/{name}")).await.unwrap();
+            let stored = kernel.fs.read_all(&Credentials::ROOT, format!("/{name}").as_bytes()).await.unwrap();
             assert!(stored == data[..len], "{name}");
             if name == "buffered" {
                 println!("figure: copies.mount_write = {}", copied as f64 / len as f64);

@@ -242,10 +242,7 @@ pub(crate) fn check_question(op: &mut Op<'_>, question: &Question) -> Result<Opt
         return Ok(None);
     }
     let id = match question {
-        Question::ListPending { .. }
-        | Question::ListFiles(_)
-        | Question::ListNames(_)
-        | Question::FindReferenced(_) => {
+        Question::ListFiles(_) | Question::ListNames(_) | Question::FindReferenced(_) => {
             return Err(administration());
         }
         // These omit what the key does not reach.
@@ -258,7 +255,6 @@ pub(crate) fn check_question(op: &mut Op<'_>, question: &Question) -> Result<Opt
         Question::Lookup { parent: inode, .. }
         | Question::GetAttr { inode, .. }
         | Question::StatFs { inode }
-        | Question::Room { inode, .. }
         | Question::GetXattr { inode, .. }
         | Question::ListXattr { inode } => *inode,
         Question::ReadDir(wire::ReadDirRequest { inode_id, .. })
@@ -351,8 +347,7 @@ pub(crate) fn check_change(op: &mut Op<'_>, change: &Change) -> Result<(), MetaE
         | Change::RemoveXattr { inode, .. }
         | Change::Unlink { parent: inode, .. }
         | Change::RemoveTree { parent: inode, .. } => from_ref(inode),
-        Change::Open(wire::OpenRequest { inode_id, .. })
-        | Change::RemoveNames(wire::RemoveNamesRequest { parent: inode_id, .. }) => &[InodeId(*inode_id)],
+        Change::Open(wire::OpenRequest { inode_id, .. }) => &[InodeId(*inode_id)],
         Change::Create(new) => {
             new.born.as_ref().map_or(Ok(()), |born| need_preallocated(op, born))?;
             from_ref(&new.parent)

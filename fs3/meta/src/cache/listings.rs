@@ -75,8 +75,7 @@ impl Listing<'_> {
     fn page(&self, op: &mut Op<'_>, request: &ReadDirRequest) -> Result<Vec<u8>, MetaError> {
         let Self { cache, recaller, now, caller, since, has_others, is_delegated } = *self;
         readdir::authorize(op, request)?;
-        let takes_leases = caller.renews && caller.answers && caller.knows_shares;
-        let uses_cache = has_others && takes_leases && request.with_attributes && !is_delegated;
+        let uses_cache = has_others && request.with_attributes && !is_delegated;
         if uses_cache
             && let Some((page, read_since)) = cache.get(request, now)
             && let Some(lease) =
@@ -87,7 +86,7 @@ impl Listing<'_> {
                 Ok(())
             });
         }
-        let page = readdir::read(op, request, caller.renews)?;
+        let page = readdir::read(op, request)?;
         // An unresponsive client does not count among the others, but keeps its delegations.
         let has_writers = readdir::has_writers(op, &page, has_others)?;
         let reply = self.encode(op, &page, |op, inode, fields| {
@@ -95,7 +94,7 @@ impl Listing<'_> {
             let is_written = has_writers && !op.other_writers(inode.id, inode.kind.to_wire())?.is_empty();
             fields.shared = is_written && inode.kind == Kind::File;
             if !is_written && !is_delegated {
-                recaller.grant(caller, inode.id, !inode.shares.is_empty(), since).add_to(fields);
+                recaller.grant(caller.client, inode.id, since).add_to(fields);
             }
             Ok(())
         })?;
@@ -122,9 +121,9 @@ impl Listing<'_> {
             }
             entries.push([&encoded[..], &suffix].concat());
         }
-        let mut directory = self.caller.renews.then(|| op.show(&page.directory));
-        directory.iter_mut().try_for_each(|fields| add_lease(op, &page.directory, fields))?;
-        let (end, parent) = (page.end, page.directory.parent.0);
+        let mut directory = op.show(&page.directory);
+        add_lease(op, &page.directory, &mut directory)?;
+        let (end, parent, directory) = (page.end, page.directory.parent.0, Some(directory));
         let mut reply = ReadDirReply { end, parent, directory, ..Default::default() }.encode_to_vec();
         append(&mut reply, &EncodedParts { entries, prefetched: Vec::new() });
         Ok(reply)

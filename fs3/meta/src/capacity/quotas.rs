@@ -233,7 +233,7 @@ impl Quotas {
     /// Stops counting the [unlinked files](super::unlinked) of brief readers and of the `unresponsive` clients, until
     /// [`Taken::commit_discounted`] or [`Quotas::end_discounts`].
     ///
-    /// This changes memory only. The stored usage includes them until they are removed, as servers of 0.2.0 expect.
+    /// This changes memory only. The stored usage includes them until they are removed.
     pub(super) async fn discount_unlinked(
         &self,
         kv: &dyn Kv,

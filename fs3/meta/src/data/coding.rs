@@ -340,9 +340,6 @@ impl Coder {
         loop {
             let began = Instant::now();
             let work = async {
-                if !self.cluster.has_format(fs3_core::format::SECOND) {
-                    return Ok(Pass::default());
-                }
                 if retention.is_coding_paused() {
                     let (from, to) = keys::all_uncoded();
                     let failed = self.txns.kv().begin().snapshot_range(&from, &to, PAGE)?.len() as u64;

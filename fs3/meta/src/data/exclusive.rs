@@ -6,7 +6,7 @@ use crate::caller::Caller;
 use crate::error::{MetaError, if_exists};
 use crate::lease::holds::{Holder, Standing};
 use crate::lease::recalls::{Claim, Liveness, SERVER};
-use crate::op::{ANSWERS, Op};
+use crate::op::Op;
 use crate::ops::restored;
 use crate::perm::Cred;
 use crate::scan::{PAGE, Scan};
@@ -40,9 +40,9 @@ impl FileData {
     /// beyond the committed length, and those bytes would appear when the file is extended.
     pub(crate) fn has_dead_writer(&self, id: InodeId, by: ClientId) -> Result<bool, MetaError> {
         let (from, to) = keys::sessions(id);
-        for (key, value) in self.txns.kv().begin().snapshot_range(&from, &to, PAGE)? {
-            let (number, session) = (keys::session_id(&key)?, SessionRecord::decode(&value)?);
-            let is_writer = session.write && number & ANSWERS != 0 && session.client != by;
+        for (_, value) in self.txns.kv().begin().snapshot_range(&from, &to, PAGE)? {
+            let session = SessionRecord::decode(&value)?;
+            let is_writer = session.write && session.client != by;
             if is_writer && self.recaller.has_left(session.client, id) {
                 return Ok(true);
             }

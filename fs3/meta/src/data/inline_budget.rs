@@ -1,13 +1,11 @@
 //! The limits on inline data, for each file and in total. The store is copied whole to new members and into full backups, so
 //! it must not grow with the users' data.
 
-use crate::cluster::Cluster;
 use crate::error::MetaError;
 use crate::limits::MAX_SMALL;
 use crate::scan::Scan;
 use crate::schema::keys;
 use firefly_store::Kv;
-use fs3_core::format;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
@@ -33,10 +31,8 @@ impl InlineBudget {
 
     /// The limit that is announced to clients. It is 0 when the budget is spent, or when the store's disk space must be
     /// kept for metadata.
-    pub(crate) fn file_limit(&self, kv: &dyn Kv, cluster: &Cluster) -> u32 {
-        let is_allowed = cluster.has_format(format::SECOND)
-            && kv.has_plenty()
-            && self.used.load(Relaxed) < self.total_limit.load(Relaxed);
+    pub(crate) fn file_limit(&self, kv: &dyn Kv) -> u32 {
+        let is_allowed = kv.has_plenty() && self.used.load(Relaxed) < self.total_limit.load(Relaxed);
         if is_allowed { self.file_limit.load(Relaxed) } else { 0 }
     }
 

@@ -14,7 +14,6 @@ pub(crate) mod inline_budget;
 pub(crate) mod retention;
 mod shares;
 
-use crate::cluster::Cluster;
 use crate::lease::holds::Holds;
 use crate::lease::recalls::Recaller;
 use crate::txn::Transactor;
@@ -24,7 +23,6 @@ use std::sync::Arc;
 /// Changes of a file that span several transactions and storage requests.
 pub(crate) struct FileData {
     txns: Arc<Transactor>,
-    cluster: Arc<Cluster>,
     recaller: Arc<Recaller>,
     holds: Arc<Holds>,
     retention: Arc<Retention>,
@@ -33,11 +31,10 @@ pub(crate) struct FileData {
 impl FileData {
     pub(crate) fn new(
         txns: Arc<Transactor>,
-        cluster: Arc<Cluster>,
         recaller: Arc<Recaller>,
         holds: Arc<Holds>,
         retention: Arc<Retention>,
     ) -> Self {
-        Self { txns, cluster, recaller, holds, retention }
+        Self { txns, recaller, holds, retention }
     }
 }

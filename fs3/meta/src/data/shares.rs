@@ -7,7 +7,6 @@ use crate::op::Op;
 use crate::ops::{holes, sharing};
 use crate::schema::InodeRecord;
 use firefly_types::{ErrorKind, InodeId, WireError};
-use fs3_core::format;
 use fs3_core::shares::{Data, Need, Step};
 use std::time::Duration;
 
@@ -103,7 +102,6 @@ impl FileData {
                     known.id
                 )));
             }
-            op.stores_holes = self.cluster.has_format(format::THIRD);
             if !step.copies {
                 let ((first, last), bytes) = (step.share.span, u64::from(inode.layout.chunk_bytes));
                 let hole = u64::from(first) * bytes..(u64::from(last) + 1) * bytes;

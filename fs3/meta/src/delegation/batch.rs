@@ -129,10 +129,7 @@ pub(crate) fn run<'a>(
                 delegation::need(op, standing, new.parent, step.session)?;
                 let fresh = Fresh { inode: born.inode, data: ids.data, session: born.session };
                 let created = create::create(op, new, fresh, layout)?.inode;
-                // Clients of 0.3.0 name no delegation, and send new files out of order.
-                if step.session != 0 {
-                    op.touch_directory_at(new.parent, step.time);
-                }
+                op.touch_directory_at(new.parent, step.time);
                 let lease_ms = op.claim.grant_to_creator(born.inode);
                 if let Some(mut file) = created.filter(|_| new.kind == Kind::File) {
                     file.lease_ms = lease_ms;

@@ -1,7 +1,7 @@
 //! Directory delegations and [staging slots](staging). Both are records in the store, so this module has no state of its own.
 //!
-//! * Grant: under a delegation, a client acknowledges changes in a directory locally and commits them later, in a [batch] or,
-//!   in release 0.2.0, by kind. A staging slot lets it write a new file's data before the create.
+//! * Grant: under a delegation, a client acknowledges changes in a directory locally and commits them later, in a [batch].
+//!   A staging slot lets it write a new file's data before the create.
 //! * Expiry: a delegation is a session on the directory, and ends like any session. If its holder is unresponsive, other
 //!   clients delete it before they read or change the directory, and the deferred changes are refused. A slot ends after
 //!   [`STAGING_TIMEOUT`](fs3_core::leases::STAGING_TIMEOUT).
@@ -14,24 +14,15 @@ pub(crate) mod staging;
 use crate::error::{MetaError, if_exists};
 use crate::layout::ClusterLayout;
 use crate::lease::recalls::{Recaller, Standing};
-use crate::limits::check_number;
 use crate::op::Op;
-use crate::ops::{names, trash};
-use crate::perm::Right;
 use crate::schema::{InodeRecord, Kind, Stamp};
-use firefly_proto::meta::{FindUnsharedReply, HoldNamesReply, RemoveNamesReply, RemoveNamesRequest};
+use firefly_proto::meta::{FindUnsharedReply, HoldNamesReply};
 use firefly_types::{ClientId, InodeId};
 use fs3_core::leases::LEASE;
 use fs3_core::snapshots::is_read_only;
 
-/// A transaction ends after removing this many extended attributes, and the client requests the rest.
+/// A transaction ends after removing this many extended attributes, and a later one removes the rest.
 pub(crate) const MAX_REMOVED_ATTRIBUTES: usize = 16_384;
-
-/// Validates a request.
-pub(crate) fn check(request: &RemoveNamesRequest) -> Result<(), MetaError> {
-    check_number("an entry count", request.names.len())?;
-    request.names.iter().try_for_each(|name| names::check_own(name))
-}
 
 /// Grants the client a delegation for the directory.
 pub(crate) fn open(
@@ -141,40 +132,10 @@ pub(crate) fn need_unseen(
     if is_shared(op, &inode)? || inode.ctime > time { Err(refuse(op)) } else { Ok(()) }
 }
 
-/// Refuses a deferred change. Later ones depend on its order, and clients of 0.3.0 would still send them.
+/// Refuses a deferred change. Later ones depend on it, so they are refused too.
 fn refuse(op: &Op<'_>) -> MetaError {
     if op.claim.standing() == Standing::Late {
         op.claim.set_standing(Standing::Fenced);
     }
     MetaError::LateChange
-}
-
-/// Removes entries in order, until the transaction is full. Returns the number of entries processed.
-pub(crate) fn remove(op: &mut Op<'_>, request: &RemoveNamesRequest) -> Result<RemoveNamesReply, MetaError> {
-    let parent = InodeId(request.parent);
-    let dir = op.directory(parent)?;
-    need(op, op.claim.standing(), parent, request.session)?;
-    op.cred.need(&dir, Right::Execute)?;
-    op.cred.need(&dir, Right::Write)?;
-    let mut removed = 0;
-    for name in &request.names {
-        if op.removed_attributes >= MAX_REMOVED_ATTRIBUTES {
-            break;
-        }
-        removed += 1;
-        let Some(entry) = op.entry(parent, name)? else { continue };
-        if entry.kind == Kind::Directory {
-            return Err(MetaError::IsDirectory(entry.inode));
-        }
-        let mut inode = op.stored(entry.inode)?;
-        op.cred.need_sticky(&dir, &inode)?;
-        op.remove_entry(parent, name, inode.id)?;
-        trash::keep(op, &dir, name, &inode)?;
-        op.drop_link(&mut inode)?;
-    }
-    let at = request.mtime.map(Stamp::from_wire).transpose()?.unwrap_or(op.now);
-    // Clocks differ, and a directory's times must not go backwards.
-    let at = at.max(op.inode(parent)?.mtime);
-    op.touch_directory_at(parent, at);
-    Ok(RemoveNamesReply { removed })
 }

@@ -14,7 +14,7 @@ use firefly_types::{InodeId, bugs, lock};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, OnceLock};
 
-/// The counter of the table's changes. It exists once every new entry gets a backlink.
+/// The counter of the table's changes.
 const VERSION: &str = "snapshot table";
 
 /// The cache of members is emptied at this size, counted in inodes plus their snapshots.
@@ -91,11 +91,6 @@ impl Table {
         let version = read_counter(tx, VERSION)?.unwrap_or(0);
         write_counter(tx, VERSION, version + 1);
         Ok(())
-    }
-
-    /// Whether every new entry gets a backlink.
-    pub(crate) fn links_all_entries(&self) -> bool {
-        self.version.is_some()
     }
 
     pub(crate) fn snapshots(&self) -> &[SnapshotRecord] {

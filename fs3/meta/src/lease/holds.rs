@@ -14,9 +14,6 @@ use tokio::time::Instant;
 /// A live client ends its hold when its write succeeds or times out, which takes at most half of this.
 const MAX_HOLD_TIME: Duration = Duration::from_secs(60);
 
-/// The serial of clients before 0.3.0, which do not number their holds.
-const UNNUMBERED: u64 = 0;
-
 /// Identifies one hold of a client.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Holder {
@@ -50,7 +47,7 @@ struct Table {
 impl Table {
     fn refuse_released(&self, inode: InodeId, holder: Holder) -> Result<(), MetaError> {
         match self.released.get(&(inode, holder.client)) {
-            Some((serial, _)) if holder.serial != UNNUMBERED && holder.serial <= *serial => {
+            Some((serial, _)) if holder.serial <= *serial => {
                 Err(MetaError::Invalid(format!("cannot hold {inode}: this hold was released already")))
             }
             _ => Ok(()),
@@ -60,7 +57,7 @@ impl Table {
     /// Removes the client's hold on the file, unless it is newer than `holder`.
     fn remove(&mut self, inode: InodeId, holder: Holder) -> Option<Hold> {
         let current = self.held.get(&inode)?.holder;
-        let is_newer = holder.serial != UNNUMBERED && current.serial > holder.serial;
+        let is_newer = current.serial > holder.serial;
         if current.client == holder.client && !is_newer { self.held.remove(&inode) } else { None }
     }
 }
@@ -74,7 +71,7 @@ impl Holds {
     pub(crate) fn request(&self, inode: InodeId, holder: Holder) -> Result<Standing, MetaError> {
         let mut table = lock(&self.0);
         table.refuse_released(inode, holder)?;
-        if holder.serial != UNNUMBERED && table.held.get(&inode).is_some_and(|hold| hold.holder == holder) {
+        if table.held.get(&inode).is_some_and(|hold| hold.holder == holder) {
             return Ok(Standing::Granted);
         }
         let previous = table.remove(inode, holder);

@@ -4,11 +4,10 @@
 
 use super::brief_opens::BriefOpens;
 use super::directory_users::DirectoryUsers;
-use crate::caller::Caller;
 use crate::clock::Clock;
 use crate::error::MetaError;
 use crate::schema::Stamp;
-use firefly_proto::meta as wire;
+use firefly_proto::{meta as wire, meta_compat};
 use firefly_types::{ClientId, InodeId, Nanos, lock};
 use fs3_core::leases::{ClaimId, Invalidation, LEASE, LIVENESS_TIMEOUT, Leases, Mark};
 use fs3_core::snapshots::View;
@@ -54,8 +53,6 @@ struct State {
     /// Clients that may hold leases from an earlier server and have not reported them yet.
     awaited: HashSet<ClientId>,
     recalls: u64,
-    /// Clients of release 0.1.0, which cannot receive recalls, with the time of their last request.
-    legacy: HashMap<ClientId, Nanos>,
     /// For each unresponsive client, the files on which its buffered writes were fenced. Cleared when it
     /// returns.
     fenced: HashMap<ClientId, HashSet<InodeId>>,
@@ -101,8 +98,6 @@ impl Lease {
 pub(crate) enum Liveness {
     /// It responds to recalls.
     Alive,
-    /// It is alive, but of release 0.1.0, so it cannot receive recalls.
-    Legacy,
     /// It is unresponsive. Its uncommitted writes are lost.
     Dead,
 }
@@ -184,43 +179,19 @@ impl Recaller {
         now < self.all_polled_by || self.leases.has_others(client, now)
     }
 
-    /// Records a request, if it comes from a client of release 0.1.0.
-    pub(crate) fn note_legacy(&self, caller: &Caller) {
-        if !caller.answers {
-            let now = self.clock.monotonic();
-            self.lock().legacy.insert(caller.client, now);
-        }
-    }
-
     /// The liveness of the client.
     pub(crate) fn liveness(&self, client: ClientId) -> Liveness {
         let now = self.clock.monotonic();
-        if self.leases.is_active(client, now) {
-            Liveness::Alive
-        } else if self
-            .lock()
-            .legacy
-            .get(&client)
-            .is_some_and(|last_seen| now.since(*last_seen) < LIVENESS_TIMEOUT)
-        {
-            Liveness::Legacy
-        } else if now < self.all_polled_by {
+        if self.leases.is_active(client, now) || now < self.all_polled_by {
             Liveness::Alive
         } else {
             Liveness::Dead
         }
     }
 
-    /// Grants the kind of lease that the caller supports, on an inode that no other client writes.
-    pub(crate) fn grant(&self, caller: &Caller, id: InodeId, shares_data: bool, since: Mark) -> Lease {
-        if !caller.answers || View::split(id).0 == View::Listing || (shares_data && !caller.knows_shares) {
-            Lease::default()
-        } else if caller.renews {
-            self.grant_renewed(caller.client, [id], since).unwrap_or_default()
-        } else {
-            let granted = self.leases.grant(caller.client, id, since, self.clock.monotonic());
-            Lease { millis: if granted { LEASE.as_millis() as u32 } else { 0 }, generation: 0 }
-        }
+    /// Grants a lease on an inode that no other client writes.
+    pub(crate) fn grant(&self, client: ClientId, id: InodeId, since: Mark) -> Lease {
+        self.grant_renewed(client, [id], since).unwrap_or_default()
     }
 
     /// Grants leases that the client's polls renew. Returns one that holds for all inodes, or `None` if any was
@@ -293,7 +264,7 @@ impl Recaller {
     /// Waits for recalls for a polling client, and returns them.
     pub(crate) async fn recalls(&self, client: ClientId, poll: &wire::WatchRequest) -> wire::WatchReply {
         let (instance, presence_ms) = (self.instance, LIVENESS_TIMEOUT.as_millis() as u32);
-        let mut reply = wire::WatchReply { instance, presence_ms, ..Default::default() };
+        let mut reply = wire::WatchReply { instance, presence_ms, ..meta_compat::watch_reply() };
         let (began, is_held) = (self.clock.monotonic(), poll.instance == instance && !poll.more);
         let deadline = Instant::now() + POLL_TIME;
         let arrived = self.lock().mailboxes.entry(client).or_default().arrived.clone();
@@ -465,8 +436,7 @@ impl Recaller {
 
     /// Makes all clients return their unused reservations. False: some are still flushing, so ask again.
     ///
-    /// Clients without a reservation are asked too: their deferred unlinks and closes may free quota. Clients of 0.2.0
-    /// see a recall of inode 0, and answer at once.
+    /// Clients without a reservation are asked too: their deferred unlinks and closes may free quota.
     pub(crate) async fn recall_quotas(&self, quotas: wire::QuotaRecall) -> bool {
         let to_recall = self.clients().into_iter().map(|client| PendingRecall {
             client,

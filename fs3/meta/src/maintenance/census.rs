@@ -19,7 +19,7 @@ use crate::ops::reclaim;
 use crate::schema::{HistoryRecord, InodeRecord, Kind, keys};
 use crate::txn::Transactor;
 use firefly_store::{Txn, transact};
-use firefly_types::{DataId, Nanos, lock};
+use firefly_types::{Nanos, lock};
 use fs3_core::coding::is_coded;
 use fs3_core::shares::Data;
 use std::collections::BTreeMap;
@@ -50,22 +50,6 @@ impl DataSet {
 
     fn contains(&self, (id, generation): Data) -> bool {
         self.0.get(&(id.0 / 64, generation.0)).is_some_and(|bits| bits >> (id.0 % 64) & 1 == 1)
-    }
-
-    /// The ids of a block that are in the set with any generation.
-    fn block(&self, block: u64) -> u64 {
-        self.0.range((block, 0)..=(block, u32::MAX)).fold(0, |all, (_, bits)| all | bits)
-    }
-
-    /// The ids from `first` on, in ascending order.
-    fn ids(&self, first: u64) -> impl Iterator<Item = u64> {
-        let next = |from: u64| self.0.range((from, 0)..).next().map(|((block, _), _)| *block);
-        std::iter::successors(next(first / 64), move |block| next(block + 1))
-            .flat_map(|block| {
-                let bits = self.block(block);
-                (0..64).filter(move |bit| bits >> bit & 1 == 1).map(move |bit| block * 64 + bit)
-            })
-            .filter(move |id| *id >= first)
     }
 }
 
@@ -99,24 +83,9 @@ pub(super) struct CensusSlot(Mutex<Option<Census>>);
 pub(super) type CensusGuard<'a> = MappedMutexGuard<'a, Census>;
 
 impl Census {
-    /// Data ids from this one on are not covered.
-    pub(super) fn horizon(&self) -> u64 {
-        self.horizon
-    }
-
-    /// Referenced data ids from `first` on, in ascending order.
-    pub(super) fn ids(&self, first: u64) -> impl Iterator<Item = u64> {
-        self.referenced.ids(first)
-    }
-
     /// Whether a file may refer to the data.
     pub(super) fn may_be_referenced(&self, data: Data) -> bool {
         data.0.0 >= self.horizon || self.referenced.contains(data)
-    }
-
-    /// Whether a file refers to any generation of the data.
-    pub(super) fn has_any_generation(&self, id: DataId) -> bool {
-        self.referenced.block(id.0 / 64) >> (id.0 % 64) & 1 == 1
     }
 
     /// Whether nothing refers to the data when `op` commits, and they are not being deleted.
@@ -231,10 +200,10 @@ impl CensusSlot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use firefly_types::Generation;
+    use firefly_types::{DataId, Generation};
 
     #[test]
-    fn a_set_tells_generations_apart_and_lists_each_id_once() {
+    fn a_set_tells_generations_apart() {
         let mut set = DataSet::default();
         let data = |id, generation| (DataId(id), Generation(generation));
         for (id, generation) in [(63, 0), (64, 2), (64, u32::MAX), (65, 0), (u64::MAX, 1)] {
@@ -242,7 +211,5 @@ mod tests {
         }
         let found = [(64, 2), (64, 0), (65, 0), (1, 0)].map(|(id, of)| set.contains(data(id, of)));
         assert_eq!(found, [true, false, true, false]);
-        assert_eq!(set.ids(0).collect::<Vec<_>>(), [63, 64, 65, u64::MAX]);
-        assert_eq!(set.ids(65).collect::<Vec<_>>(), [65, u64::MAX]);
     }
 }

@@ -5,7 +5,6 @@ use super::census::{Census, CensusGuard, CensusSlot};
 use super::collector::Collector;
 use crate::caller::Caller;
 use crate::chunk_store::Garbage;
-use crate::cluster::Cluster;
 use crate::error::MetaError;
 use crate::gate;
 use crate::ids::Ids;
@@ -14,9 +13,8 @@ use crate::ops::orphan::{Discard, need_root};
 use crate::ops::reclaim;
 use crate::schema::keys;
 use crate::txn::Transactor;
-use firefly_proto::meta::{DiscardReply, ListDataReply};
+use firefly_proto::meta::DiscardReply;
 use firefly_types::bugs;
-use fs3_core::format;
 use fs3_core::shares::Data;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,16 +23,12 @@ use std::time::Duration;
 /// A request waits this long for storage servers. The garbage worker deletes what is left.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Data ids in one reply, which must fit in the head of a frame.
-const MAX_LISTED: usize = 4096;
-
 fn scan_in_progress() -> MetaError {
     MetaError::Unavailable("the metadata server is still scanning for referenced data: try again".into())
 }
 
 pub(crate) struct Orphans {
     txns: Arc<Transactor>,
-    cluster: Arc<Cluster>,
     ids: Arc<Ids>,
     census: CensusSlot,
     /// Off only in negative controls.
@@ -49,8 +43,8 @@ pub(crate) struct PendingAdoption<'a> {
 }
 
 impl Orphans {
-    pub(crate) fn new(txns: Arc<Transactor>, cluster: Arc<Cluster>, ids: Arc<Ids>) -> Self {
-        Self { txns, cluster, ids, census: CensusSlot::default(), checks_orphans: true.into() }
+    pub(crate) fn new(txns: Arc<Transactor>, ids: Arc<Ids>) -> Self {
+        Self { txns, ids, census: CensusSlot::default(), checks_orphans: true.into() }
     }
 
     pub(crate) fn switch_off_check(&self) {
@@ -64,10 +58,6 @@ impl Orphans {
     fn is_orphan(&self, op: &mut Op<'_>, census: &Census, data: Data) -> Result<bool, MetaError> {
         if bugs::ENABLED && !self.checks_orphans.load(Ordering::Relaxed) {
             return Ok(true);
-        }
-        // After a rollback, truncation would ignore the seal and could reach this generation.
-        if !self.cluster.has_format(format::THIRD) && census.has_any_generation(data.0) {
-            return Ok(false);
         }
         census.is_orphan(op, data)
     }
@@ -120,37 +110,6 @@ impl Orphans {
         need_root(&caller.cred)?;
         let census = self.census.get(&self.txns, &self.ids, |census| census.may_be_referenced(data)).await?;
         Ok(PendingAdoption { orphans: self, census: census.ok_or_else(scan_in_progress)?, data })
-    }
-
-    /// One page of the data ids that files refer to.
-    ///
-    /// The `ff fs gc` of format 3 deletes all other data by itself. So the pages go by data id and come from the census:
-    /// a listing by inode would miss data that move to an inode of an earlier page.
-    pub(crate) async fn list_referenced(
-        &self,
-        caller: &Caller,
-        after: &[u8],
-    ) -> Result<ListDataReply, MetaError> {
-        gate::pass(&mut self.txns.kv().begin(), caller, false)?;
-        need_root(&caller.cred)?;
-        let first = match <[u8; 8]>::try_from(after) {
-            Ok(last) => u64::from_be_bytes(last).saturating_add(1),
-            Err(_) if after.is_empty() => 0,
-            Err(_) => {
-                let why =
-                    "cannot continue a data listing that another release started: run the command again";
-                return Err(MetaError::Invalid(why.into()));
-            }
-        };
-        let census = self
-            .census
-            .get(&self.txns, &self.ids, |_| after.is_empty())
-            .await?
-            .ok_or_else(scan_in_progress)?;
-        let data_ids: Vec<u64> = census.ids(first).take(MAX_LISTED).collect();
-        let last = data_ids.last().filter(|_| data_ids.len() == MAX_LISTED);
-        let next = last.map_or_else(Vec::new, |last| last.to_be_bytes().to_vec());
-        Ok(ListDataReply { data_ids, next, newest: census.horizon() })
     }
 }
 

@@ -24,11 +24,6 @@ impl Meta {
         self.cluster.set_layout(layout);
     }
 
-    /// Sets the cluster's format version; 0 if it is unknown.
-    pub fn set_format(&self, format: u32) {
-        self.cluster.set_format(format);
-    }
-
     /// Sets the storage client with which the server truncates, copies and removes chunks.
     pub fn set_chunk_store(&self, chunk_store: Arc<dyn ChunkRemover>) {
         self.txns.set_chunk_store(chunk_store);

@@ -16,7 +16,7 @@ use crate::lease::recalls::Claim;
 use crate::maintenance::orphans::PendingAdoption;
 use crate::maintenance::trash::prepare_restore;
 use crate::maintenance::trees;
-use crate::op::{ANSWERS, Op};
+use crate::op::Op;
 use crate::ops::snapshot::{lifecycle, schedule};
 use crate::ops::tree::{self, Survey};
 use crate::ops::{attr, clone, create, link, open, orphan, quota, rename, trash, xattr};
@@ -26,7 +26,6 @@ use crate::txn::{Effects, Frame};
 use firefly_proto::meta as wire;
 use firefly_store::{Txn, transact};
 use firefly_types::{DataId, InodeId, bugs};
-use fs3_core::format;
 use prost::Message;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -79,13 +78,10 @@ impl Meta {
         caller: &Caller,
         change: &Change,
     ) -> Result<Vec<u8>, MetaError> {
-        self.recaller.note_legacy(caller);
         // Before the client's record is written, so that it expires even if this call is cancelled.
         self.clients.note(caller.client, self.clock.monotonic());
         let _turn = self.in_flight.enter(caller).await?;
-        if caller.answers {
-            self.recaller.settled().await;
-        }
+        self.recaller.settled().await;
         // Some changes do work before their transaction, which checks again.
         if (caller.cred.key.is_some() || change.modifies_snapshot())
             && let Err(error) = self.txns.inspect(caller, |op| access::check_change(op, change)).await
@@ -131,15 +127,14 @@ impl Meta {
             _ => None,
         };
         let _allocating = self.ids.pin();
-        let (fresh, layout) = (self.fresh_ids(caller, change).await?, self.cluster.layout());
+        let (fresh, layout) = (self.fresh_ids(change).await?, self.cluster.layout());
         let copies = match change {
             Change::Clone(copies) => self.ids.for_copies(self.kv(), copies.count()).await?,
             Change::Fill(_) => self.ids.for_copies(self.kv(), 1).await?,
             _ => Vec::new(),
         };
         let step_ids = self.step_ids(change).await?;
-        let inline =
-            change.inline_bytes().filter(|_| self.inline_budget.file_limit(self.kv(), &self.cluster) > 0);
+        let inline = change.inline_bytes().filter(|_| self.inline_budget.file_limit(self.kv()) > 0);
         let takes_small = inline.inspect(|bytes| self.inline_budget.charge(*bytes)).is_some();
         let has_others = self.recaller.has_others(caller.client);
         let (mut survey, mut proposal, mut barrier) = (Ok(Survey::default()), None, None);
@@ -148,7 +143,6 @@ impl Meta {
             Change::CreateSnapshot(new) => {
                 barrier = Some(Box::pin(self.snapshots.barrier(&caller.cred, new)).await)
             }
-            Change::SetSchedule(_) => Box::pin(self.snapshots.need_index()).await?,
             Change::RemoveTree { parent, name } => {
                 survey = trees::survey(&self.txns, &caller.cred, *parent, name).await
             }
@@ -174,7 +168,7 @@ impl Meta {
     }
 
     /// The ids for the inode, data and session that the change may create.
-    async fn fresh_ids(&self, caller: &Caller, change: &Change) -> Result<Fresh, MetaError> {
+    async fn fresh_ids(&self, change: &Change) -> Result<Fresh, MetaError> {
         let (kv, none) = (self.kv(), Fresh { inode: InodeId(0), data: DataId(0), session: 0 });
         let mut fresh = match change {
             Change::Create(create::New { born: Some(born), .. }) => {
@@ -189,9 +183,6 @@ impl Meta {
         };
         if change.empties_file() {
             fresh.data = self.ids.for_data(kv).await?;
-        }
-        if caller.answers {
-            fresh.session |= ANSWERS;
         }
         Ok(fresh)
     }
@@ -208,7 +199,7 @@ impl Meta {
         let (kv, mut ids) = (self.kv(), Vec::new());
         for needs_data in needs_data {
             let data = if needs_data { self.ids.for_data(kv).await? } else { DataId(0) };
-            let session = if needs_session { self.ids.for_session(kv).await? | ANSWERS } else { 0 };
+            let session = if needs_session { self.ids.for_session(kv).await? } else { 0 };
             ids.push(StepIds { data, session, tick: self.clock.tick() });
         }
         Ok(ids)
@@ -234,7 +225,7 @@ impl Meta {
                     return Err(MetaError::NoRoom);
                 }
                 let mut op = frame.change(tx, &*self.clock);
-                let answer = self.execute(&mut op, caller, change, inputs)?;
+                let answer = self.execute(&mut op, change, inputs)?;
                 effects = Effects::complete(op)?;
                 let taken =
                     self.txns.charge(tx, &keys::usage(caller.client, caller.channel), &effects, strict)?;
@@ -292,12 +283,10 @@ impl Meta {
     fn execute<'a>(
         &self,
         op: &mut Op<'a>,
-        caller: &Caller,
         change: &'a Change,
         inputs: &Inputs<'_>,
     ) -> Result<Answer, MetaError> {
         (op.has_others, op.takes_small) = (inputs.has_others, inputs.takes_small);
-        op.knows_shares = caller.knows_shares;
         op.spare_data = inputs.fresh.data;
         access::check_change(op, change)?;
         if let Some(Err(error)) = &inputs.barrier {
@@ -306,7 +295,6 @@ impl Meta {
         if let Some(adoption) = &inputs.adoption {
             adoption.admit(op)?;
         }
-        op.stores_holes = self.cluster.has_format(format::THIRD);
         let answer = run(op, change, inputs);
         // Also after a failure, because the removal of an obstacle would keep the claim.
         if change.waits_for_snapshots() {
@@ -315,7 +303,7 @@ impl Meta {
         }
         let answer = answer?;
         op.claim.check()?;
-        let leased = match answer.leased.filter(|_| caller.answers) {
+        let leased = match answer.leased {
             Some(id) if inputs.has_others && !op.other_writers(id, wire::InodeKind::File)?.is_empty() => None,
             leased => leased,
         };
@@ -349,9 +337,7 @@ impl Meta {
             delegation::mark_unused(&mut granted, &self.recaller, caller.client);
             reply = granted.encode_to_vec();
         }
-        if caller.renews {
-            reply.extend(claim.trailer().encode_to_vec());
-        }
+        reply.extend(claim.trailer().encode_to_vec());
         let lease_ms = claim.committed(answer.leased);
         if lease_ms > 0 || answer.inline.is_some() {
             // Protocol Buffers merges appended fields into the message. A replayed reply has neither lease nor data.
@@ -406,9 +392,7 @@ fn updated(
     change: impl FnOnce(&mut Op<'_>) -> Result<InodeRecord, MetaError>,
 ) -> Result<Answer, MetaError> {
     let inode = change(op)?;
-    // A client that cannot read the file gets no lease on it.
-    let leased = (op.knows_shares || inode.shares.is_empty()).then_some(inode.id);
-    Ok(Answer { leased, ..plain(wire::InodeReply { inode: Some(op.show(&inode)) }) })
+    Ok(Answer { leased: Some(inode.id), ..plain(wire::InodeReply { inode: Some(op.show(&inode)) }) })
 }
 
 fn opened(reply: &impl Message, inode: Option<&wire::Inode>) -> Answer {
@@ -447,7 +431,6 @@ fn run<'a>(op: &mut Op<'a>, change: &'a Change, inputs: &Inputs<'_>) -> Result<A
             plain(wire::HoldNamesReply { prefetched: delegation::open_unused(op, others, layout)?, ..first })
         }
         Change::StagingSlots(_) => plain(staging::allocate(op, step_ids.iter().map(|ids| ids.data), layout)?),
-        Change::RemoveNames(request) => plain(delegation::remove(op, request)?),
         Change::Batch(steps) => plain(batch::run(op, steps, step_ids, layout)?),
         Change::Restore(wanted) => plain(wire::RestoreReply { done: trash::restore(op, wanted)? }),
         Change::EmptyTrash(dir, names) => {

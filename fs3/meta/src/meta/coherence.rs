@@ -7,12 +7,10 @@ use crate::door::Caching;
 use crate::error::MetaError;
 use crate::gate;
 use crate::lease::holds::Holder;
-use crate::op::ANSWERS;
 use crate::schema::keys;
 use firefly_proto::meta as wire;
 use firefly_types::key::Permit;
 use firefly_types::{ClientId, InodeId};
-use fs3_core::format;
 use prost::Message;
 
 impl Meta {
@@ -49,8 +47,7 @@ impl Meta {
                     first: inode_id,
                     ticket: key.ticket(Permit::Create(InodeId(inode_id))),
                 });
-                // The flag marks all sessions of clients that respond to recalls.
-                wire::NumbersReply { count, inode_id, session: session | ANSWERS, ticket }.encode_to_vec()
+                wire::NumbersReply { count, inode_id, session, ticket }.encode_to_vec()
             }
             Caching::Reserve(request) => {
                 self.reservations.reserve(caller.client, request).await?.encode_to_vec()
@@ -80,8 +77,7 @@ impl Meta {
         // The poll was held, and only the current leader may renew leases.
         self.kv.assured().await?;
         Ok(wire::WatchReply {
-            has_batches: self.cluster.has_format(format::THIRD),
-            small_bytes: self.inline_budget.file_limit(self.kv(), &self.cluster),
+            small_bytes: self.inline_budget.file_limit(self.kv()),
             has_quotas: !self.quotas.is_empty(),
             space: self.space.grant(client, poll.is_writing),
             is_store_low: !self.kv.has_plenty(),

@@ -1,17 +1,17 @@
 //! Read-only requests: their replies, the leases in them, and the flushes of other clients that must come first.
 
 use super::Meta;
-use crate::access::{self, backlinks, is_confined};
+use crate::access;
 use crate::cache::listings::Listing;
 use crate::caller::Caller;
-use crate::delegation::{self, staging};
+use crate::delegation;
 use crate::door::Question;
 use crate::error::MetaError;
 use crate::gate;
 use crate::lease::recalls::Liveness;
 use crate::op::Op;
 use crate::ops::snapshot::{diff, lifecycle, preserve, schedule};
-use crate::ops::{inline, inventory, names, open, orphan, quota, sharing, statfs, trash, xattr};
+use crate::ops::{inline, inventory, names, open, quota, statfs, trash, xattr};
 use crate::perm::Cred;
 use crate::schema::Kind;
 use firefly_proto::meta as wire;
@@ -19,9 +19,6 @@ use firefly_types::{ClientId, InodeId};
 use fs3_core::leases::Mark;
 use fs3_core::snapshots::is_read_only;
 use prost::Message;
-
-/// A listing that changes more often is returned without all its backlinks. The next lookup of an entry adds its own.
-const MAX_BACKLINK_ATTEMPTS: usize = 3;
 
 /// Clients that have files open for writing, each with the attributes that its writes cannot change.
 type Writers = Vec<(ClientId, wire::Inode)>;
@@ -34,7 +31,6 @@ fn unwritten(inode: &wire::Inode) -> wire::Inode {
 impl Meta {
     /// Answers a request, after other clients have flushed their changes to its inode.
     pub(super) async fn question(&self, caller: &Caller, question: &Question) -> Result<Vec<u8>, MetaError> {
-        self.recaller.note_legacy(caller);
         match question {
             // Before the inode is read, so that a concurrent unlink keeps it.
             Question::OpenBriefly(request) => {
@@ -55,7 +51,6 @@ impl Meta {
             Question::ListSnapshots(request) if request.with_space && request.after == 0 => {
                 Box::pin(self.snapshots.refresh_space()).await
             }
-            Question::Room { inode, length } => self.prepare_max_length(caller, *inode, *length).await?,
             _ => {}
         }
         let has_others = self.recaller.has_others(caller.client);
@@ -125,7 +120,7 @@ impl Meta {
             _ => None,
         };
         let prefetch = match question {
-            Question::ReadDir(request) if caller.renews => &request.prefetch[..],
+            Question::ReadDir(request) => &request.prefetch[..],
             _ => &[],
         };
         for dir in prefetch.iter().copied().map(InodeId).chain(dir) {
@@ -150,7 +145,6 @@ impl Meta {
         gate::pass(op.tx, caller, false)?;
         let now = self.clock.monotonic();
         self.clients.note(caller.client, now);
-        op.knows_shares = caller.knows_shares;
         if let Some(reply) = access::check_question(op, question)? {
             return Ok((Ok(reply), Writers::new()));
         }
@@ -165,7 +159,7 @@ impl Meta {
             let may_have_writers = has_others || inode.kind() == wire::InodeKind::Directory;
             let others = if may_have_writers { op.other_writers(id, inode.kind())? } else { Vec::new() };
             if others.is_empty() && holders.is_empty() {
-                self.recaller.grant(caller, id, !inode.shares.is_empty(), since).add_to(inode);
+                self.recaller.grant(caller.client, id, since).add_to(inode);
             }
             inode.shared = !others.is_empty() && inode.kind() == wire::InodeKind::File;
             writers.extend(others.into_iter().map(|client| (client, unwritten(inode))));
@@ -190,9 +184,6 @@ impl Meta {
                 if *on_chains {
                     inline::need_none(&record)?;
                 }
-                if *settled {
-                    sharing::need_known(op, &record)?;
-                }
                 // A writer whose session has expired does not open the file again.
                 if *settled && !*read_only {
                     preserve::need_writable(op, &record)?;
@@ -208,7 +199,7 @@ impl Meta {
                 wire::InodeReply { inode: Some(inode) }.encode_to_vec()
             }
             Question::OpenBriefly(request) => {
-                let mut reply = open::open_briefly(op, request, caller.answers)?;
+                let mut reply = open::open_briefly(op, request)?;
                 if let Some(inode) = &mut reply.inode {
                     tell(op, inode)?;
                 }
@@ -228,12 +219,6 @@ impl Meta {
                 statfs::statfs(op, *inode, &self.snapshots.space())?.encode_to_vec()
             }
             Question::ListQuotas => quota::list(op, &self.snapshots.space())?.encode_to_vec(),
-            Question::Room { inode, length } => {
-                wire::RoomReply { length: quota::max_length(op, *inode, *length)? }.encode_to_vec()
-            }
-            Question::ListPending { after } => {
-                orphan::list_pending(op, after, staging::data_horizon(self.kv(), &self.ids)?)?.encode_to_vec()
-            }
             Question::ListTrash(request) => trash::list(op, request)?.encode_to_vec(),
             Question::ListFiles(request) => inventory::files(op, request)?.encode_to_vec(),
             Question::ListNames(request) => inventory::names(op, &request.cursor)?.encode_to_vec(),
@@ -263,44 +248,13 @@ impl Meta {
         question: &Question,
     ) -> Result<Vec<u8>, MetaError> {
         // These disturb other clients before their transaction begins.
-        if matches!(
-            question,
-            Question::GetAttr { settled: true, .. } | Question::OpenBriefly(_) | Question::Room { .. }
-        ) {
+        if matches!(question, Question::GetAttr { settled: true, .. } | Question::OpenBriefly(_)) {
             self.txns.inspect(caller, |op| access::check_question(op, question)).await?;
         }
         if let Question::OpenBriefly(request) = question {
             self.note_brief_opens(caller, &[request.inode_id]).await?;
         }
-        let mut attempts = 1;
-        loop {
-            let reply = self.question(caller, question).await?;
-            if !caller.cred.grant().is_some_and(is_confined) {
-                return Ok(reply);
-            }
-            let missing = backlinks::missing(self.kv(), question, &reply)?;
-            if missing.is_empty()
-                || self.txns.internal(&caller.cred, |op| backlinks::record(op, &missing)).await?
-                || attempts == MAX_BACKLINK_ATTEMPTS
-            {
-                return Ok(reply);
-            }
-            attempts += 1;
-        }
-    }
-
-    /// Makes the usage exact before a client of 0.2.0 is told that its file may not reach `length`.
-    ///
-    /// A length that is being published counts as usage already, while the stored inode still has the old one. The client's
-    /// own publication must finish first, or its bytes would count twice.
-    async fn prepare_max_length(&self, caller: &Caller, id: InodeId, length: u64) -> Result<(), MetaError> {
-        let (max_length, inode) =
-            self.txns.inspect(caller, |op| Ok((quota::max_length(op, id, length)?, op.stored(id)?))).await?;
-        if max_length < length && caller.answers {
-            self.recaller.flush_writers(&[(caller.client, inode.to_wire())], false).await;
-            self.reservations.reclaim(self.quotas.numbers(inode.quota, inode.uid)).await?;
-        }
-        Ok(())
+        self.question(caller, question).await
     }
 }
 

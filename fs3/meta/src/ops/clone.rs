@@ -6,9 +6,8 @@ use super::{acl, coding, inherit, inline, names, sharing};
 use crate::error::{MetaError, if_exists};
 use crate::ids::Numbers;
 use crate::limits::check_number;
-use crate::op::{ANSWERS, Op};
+use crate::op::Op;
 use crate::perm::{Right, for_new, without_set_id};
-use crate::readers::BRIEF_READERS;
 use crate::schema::{FileLayout, InodeRecord, Kind, SmallRecord, keys};
 use firefly_proto::meta::{CloneReply, CloneRequest, FillRequest};
 use firefly_types::{DataId, Generation, InodeId};
@@ -91,7 +90,7 @@ pub(crate) fn clone(op: &mut Op<'_>, wanted: &Copies, numbers: &[Numbers]) -> Re
                 }
             }
         }
-        op.put_entry(dir.id, name, &copy)?;
+        op.put_entry(dir.id, name, &copy);
         coding::note(op, &copy);
         op.save(&mut copy);
         op.count_new(&copy)?;
@@ -175,14 +174,7 @@ pub(crate) fn freeze(op: &mut Op<'_>, from: &mut InodeRecord, data: DataId) -> R
     }
     let all = from.extents();
     let has_own = !all.is_empty() && all != from.shares;
-    let mut is_written = false;
-    for (key, session) in op.sessions(from.id)? {
-        is_written |= session.write;
-        if session.client != BRIEF_READERS && keys::session_id(&key)? & ANSWERS == 0 {
-            let why = "is open on a mount of an older release, which cannot read cloned data: close it there";
-            return Err(MetaError::Unsupported(format!("{} {why}", from.id)));
-        }
-    }
+    let is_written = op.sessions(from.id)?.iter().any(|(_, session)| session.write);
     if has_own || is_written {
         op.claim.take_data(from.id);
         if op.claim.is_busy() {

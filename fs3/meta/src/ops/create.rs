@@ -5,7 +5,7 @@ use super::{acl, attr, inline, names};
 use crate::error::MetaError;
 use crate::ids::Fresh;
 use crate::layout::ClusterLayout;
-use crate::op::{ANSWERS, Op};
+use crate::op::Op;
 use crate::perm::{Right, for_new};
 use crate::schema::{InodeRecord, Kind, SmallRecord, Stamp, keys};
 use firefly_proto::meta::{self as wire, CreateReply, CreateRequest, NewFileRequest};
@@ -187,7 +187,7 @@ pub(crate) fn create(
     if new.name.is_empty() {
         (inode.nlink, inode.parent) = (0, new.parent);
     } else {
-        op.put_entry(new.parent, &new.name, &inode)?;
+        op.put_entry(new.parent, &new.name, &inode);
         match &new.born {
             // Programs were told that the directory changed when it was made.
             Some(born) => op.touch_directory_at(new.parent, op.last_touched(new.parent)?.max(born.made)),
@@ -247,10 +247,9 @@ fn existing(op: &mut Op<'_>, new: &New, id: InodeId, session: u64) -> Result<Cre
     if new.read {
         op.cred.need(&inode, Right::Read)?;
     }
-    op.add_backlink(&inode, new.parent, &new.name)?;
     prepare(op, &mut inode, new.write, new.truncate)?;
     if new.write || new.read {
-        op.told_small = inline::to_open(op, &inode, session & ANSWERS != 0)?;
+        op.told_small = inline::show(op, &inode)?;
     }
     let session = open(op, new, &inode, session);
     Ok(CreateReply { inode: Some(op.show(&inode)), created: false, session, truncated: new.truncate })

@@ -4,15 +4,14 @@ use crate::error::MetaError;
 use crate::op::Op;
 use crate::schema::InodeRecord;
 use firefly_proto::meta as wire;
-use fs3_core::sparse::{ByteRanges, HoleMap, MAX_HOLES};
+use fs3_core::sparse::{ByteRanges, MAX_HOLES};
 
 /// The part of a Sync or Close request that concerns holes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HoleReport {
     /// The client has left holes, at places that it need not name.
     made_holes: bool,
-    /// `None`: the client is of a release without hole maps.
-    filled: Option<ByteRanges>,
+    filled: ByteRanges,
     punched: ByteRanges,
 }
 
@@ -22,17 +21,16 @@ impl HoleReport {
         filled: Option<wire::ByteRanges>,
         punched: Option<wire::ByteRanges>,
     ) -> Result<Self, MetaError> {
-        let decode = |ranges: wire::ByteRanges| {
-            ByteRanges::from_bounds(&ranges.bounds).ok_or_else(|| {
+        let decode = |ranges: Option<wire::ByteRanges>| {
+            ByteRanges::from_bounds(&ranges.unwrap_or_default().bounds).ok_or_else(|| {
                 MetaError::Invalid(format!("byte ranges must be ascending, disjoint and at most {MAX_HOLES}"))
             })
         };
-        let punched = punched.map(decode).transpose()?.unwrap_or_default();
-        Ok(Self { made_holes, filled: filled.map(decode).transpose()?, punched })
+        Ok(Self { made_holes, filled: decode(filled)?, punched: decode(punched)? })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.filled.as_ref().is_none_or(ByteRanges::is_empty) && self.punched.is_empty()
+        self.filled.is_empty() && self.punched.is_empty()
     }
 
     /// Updates a file that was `old_length` long before this request. `is_current`: no truncation or punch has come
@@ -50,11 +48,8 @@ impl HoleReport {
         if self.made_holes {
             inode.set_holes(true);
         }
-        match &self.filled {
-            Some(filled) if is_current => inode.holes.fill(filled, old_length..inode.length),
-            // Clients of the first release do not even say whether they left holes.
-            None if self.made_holes || !op.knows_shares => inode.holes = HoleMap::unknown(inode.length),
-            _ => {}
+        if is_current {
+            inode.holes.fill(&self.filled, old_length..inode.length);
         }
         if self.punched.is_empty() { Ok(()) } else { punch(op, inode, &self.punched) }
     }

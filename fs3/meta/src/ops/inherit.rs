@@ -140,7 +140,7 @@ pub(crate) struct Cursor {
 /// Passes the marker of `dir` on to one page of its entries. `None`: all have it, and the marker is removed.
 pub(crate) fn push_down(op: &mut Op<'_>, dir: InodeId, cursor: &Cursor) -> Result<Option<Cursor>, MetaError> {
     let marker = marker(op, dir)?;
-    // The previous release ignores markers. After a rollback it may have turned a setting off again.
+    // A stored marker may name a setting that the directory no longer has.
     let turned_off = if_exists(op.directory(dir))?.map(|dir| marker.except(Settings::of(&dir)));
     let settings = marker.except(turned_off.unwrap_or_default());
     let (first, end) = keys::dentries(dir);

@@ -4,12 +4,10 @@
 //! Such a file is exactly as long as its inline data and has no chunks. Chunks left by a dead writer or an
 //! interrupted move count as a tail.
 
-use super::sharing;
 use crate::error::{MetaError, if_exists};
 use crate::limits::{MAX_PREFETCH_BYTES, MAX_SMALL, check_limit};
-use crate::op::{ANSWERS, Op};
+use crate::op::Op;
 use crate::perm::Right;
-use crate::readers::BRIEF_READERS;
 use crate::schema::{InodeRecord, SmallRecord, keys};
 use firefly_proto::meta::{InlineData, ReadInlineReply, Small};
 use firefly_types::InodeId;
@@ -34,8 +32,6 @@ pub(crate) fn put(op: &mut Op<'_>, inode: &mut InodeRecord, small: &SmallRecord)
         "the file already has data in chunks"
     } else if !inode.is_small() && !op.takes_small {
         "the metadata server is not accepting more inline data"
-    } else if is_open_elsewhere(op, inode)? {
-        "a client without support for inline data has the file open"
     } else if (small.data.len() as u64) < inode.length {
         return Err(MetaError::Invalid(format!("the inline data is shorter than {}", inode.id)));
     } else {
@@ -44,17 +40,6 @@ pub(crate) fn put(op: &mut Op<'_>, inode: &mut InodeRecord, small: &SmallRecord)
         return Ok(());
     };
     Err(MetaError::Unsupported(format!("cannot store the data of {} inline: {why}", inode.id)))
-}
-
-/// Whether a client without support for inline data has the file open.
-fn is_open_elsewhere(op: &mut Op<'_>, inode: &InodeRecord) -> Result<bool, MetaError> {
-    for (key, session) in op.sessions(inode.id)? {
-        let is_other = session.client != op.client && session.client != BRIEF_READERS;
-        if is_other && keys::session_id(&key)? & ANSWERS == 0 {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 /// The file's inline data, if it has any.
@@ -87,20 +72,6 @@ pub(crate) fn read_many(op: &mut Op<'_>, ids: &[u64]) -> Result<ReadInlineReply,
         }
     }
     Ok(ReadInlineReply { files })
-}
-
-/// The inline data for the reply to an open, after checking that the client can read the file. Clients that
-/// do not respond to recalls are of release 0.1.0 or behave like it: they read only chunks.
-pub(crate) fn to_open(
-    op: &mut Op<'_>,
-    inode: &InodeRecord,
-    answers: bool,
-) -> Result<Option<Small>, MetaError> {
-    if !answers {
-        need_none(inode)?;
-    }
-    sharing::need_known(op, inode)?;
-    show(op, inode)
 }
 
 /// The inline data for a reply. An access key that may only write gets the file on chains, where it cannot read.

@@ -2,8 +2,7 @@
 //!
 //! Each page is one state of the store. Two pages are not, so the client verifies whatever it concludes from several.
 //!
-//! The versions of files in snapshots are listed only on request, because clients of 0.3.0 would misjudge them. A client asks
-//! for them with a view number as the cursor.
+//! The versions of files in snapshots are listed only on request. A client asks for them with a view number as the cursor.
 
 use super::snapshot::schedule::live_path;
 use super::{coding, inline};

@@ -42,7 +42,7 @@ pub(crate) fn link(
     }
     inode.nlink += 1;
     inode.ctime = op.now;
-    op.put_entry(parent, name, &inode)?;
+    op.put_entry(parent, name, &inode);
     op.touch_directory(parent);
     op.save(&mut inode);
     Ok(inode)
@@ -70,7 +70,7 @@ pub(crate) fn unlink(op: &mut Op<'_>, parent: InodeId, name: &[u8]) -> Result<()
     if inode.kind == Kind::Directory {
         return Err(MetaError::IsDirectory(inode.id));
     }
-    op.remove_entry(parent, name, inode.id)?;
+    op.remove_entry(parent, name, inode.id);
     op.touch_directory(parent);
     trash::keep(op, &dir, name, &inode)?;
     op.drop_link(&mut inode)
@@ -86,7 +86,7 @@ pub(crate) fn rmdir(op: &mut Op<'_>, parent: InodeId, name: &[u8]) -> Result<(),
     if !op.is_empty(inode.id)? {
         return Err(MetaError::NotEmpty(inode.id));
     }
-    op.remove_entry(parent, name, inode.id)?;
+    op.remove_entry(parent, name, inode.id);
     op.touch_directory(parent);
     op.add_dir_link(parent, -1)?;
     if trash::keep(op, &dir, name, &inode)? { Ok(()) } else { op.remove_directory(&inode) }

@@ -11,7 +11,7 @@ use super::inline;
 use super::snapshot::preserve;
 use crate::error::MetaError;
 use crate::limits::MAX_LENGTH;
-use crate::op::{ANSWERS, Op};
+use crate::op::Op;
 use crate::perm::{Right, without_set_id};
 use crate::schema::{InodeRecord, Kind, SmallRecord, Stamp};
 use firefly_proto::meta::{self as wire, CloseRequest, OpenReply, OpenRequest, Opened, SyncRequest};
@@ -46,14 +46,10 @@ fn allowed(op: &mut Op<'_>, request: &OpenRequest) -> Result<InodeRecord, MetaEr
     Ok(inode)
 }
 
-/// Opens a file to read it, without a session. `answers`: who opens it carries recalls out.
-pub(crate) fn open_briefly(
-    op: &mut Op<'_>,
-    request: &OpenRequest,
-    answers: bool,
-) -> Result<OpenReply, MetaError> {
+/// Opens a file to read it, without a session.
+pub(crate) fn open_briefly(op: &mut Op<'_>, request: &OpenRequest) -> Result<OpenReply, MetaError> {
     let inode = allowed(op, request)?;
-    let small = inline::to_open(op, &inode, answers)?;
+    let small = inline::show(op, &inode)?;
     Ok(OpenReply { inode: Some(wire::Inode { small, ..op.show(&inode) }), session: 0 })
 }
 
@@ -61,7 +57,7 @@ pub(crate) fn open_briefly(
 pub(crate) fn open(op: &mut Op<'_>, request: &OpenRequest, session: u64) -> Result<OpenReply, MetaError> {
     let mut inode = allowed(op, request)?;
     prepare(op, &mut inode, request.write, request.truncate)?;
-    op.told_small = inline::to_open(op, &inode, session & ANSWERS != 0)?;
+    op.told_small = inline::show(op, &inode)?;
     op.open_session(&inode, session, request.write);
     Ok(OpenReply { inode: Some(op.show(&inode)), session })
 }

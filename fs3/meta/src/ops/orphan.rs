@@ -7,14 +7,11 @@ use crate::layout::MAX_STRIPE;
 use crate::limits::{MAX_LENGTH, check_number};
 use crate::op::Op;
 use crate::perm::Cred;
-use crate::schema::{FileLayout, InodeRecord, Kind, keys};
+use crate::schema::{FileLayout, InodeRecord, Kind};
 use firefly_proto::meta as wire;
 use firefly_types::{DataId, Generation, InodeId};
 use fs3_core::coding::CODED;
 use fs3_core::shares::Data;
-
-/// Records read per step.
-const PAGE: usize = 4096;
 
 /// A validated request to delete orphaned data.
 #[derive(Clone, Debug)]
@@ -84,31 +81,7 @@ impl Adoption {
 }
 
 pub(crate) fn need_root(cred: &Cred) -> Result<(), MetaError> {
-    cred.need_root("list, salvage or delete orphaned data")
-}
-
-/// One page of the data that are being deleted or erasure-coded, after the key `after`. Data ids from `newest` on may get
-/// files at any time.
-pub(crate) fn list_pending(
-    op: &mut Op<'_>,
-    after: &[u8],
-    newest: u64,
-) -> Result<wire::ListDataReply, MetaError> {
-    need_root(op.cred)?;
-    let coding = keys::all_coded();
-    let is_coding = after >= coding.0.as_slice();
-    let (first, end) = if is_coding { coding.clone() } else { keys::garbages() };
-    let from = if after.is_empty() { first } else { keys::after(after).max(first) };
-    let found = op.tx.range(&from, &end, PAGE)?;
-    let id =
-        |key: &[u8]| if is_coding { keys::coded_data(key) } else { keys::data_id(key).map(|data| data.0) };
-    let data_ids = found.iter().map(|(key, _)| Ok(id(key)?.0)).collect::<Result<_, MetaError>>()?;
-    let next = match found.last().filter(|_| found.len() == PAGE) {
-        Some((last, _)) => last.clone(),
-        None if is_coding => Vec::new(),
-        None => coding.0,
-    };
-    Ok(wire::ListDataReply { data_ids, next, newest })
+    cred.need_root("salvage or delete orphaned data")
 }
 
 /// Gives the data to the empty file. The caller has checked in this transaction that they are orphaned.

@@ -12,12 +12,6 @@ use crate::schema::{DentryRecord, InodeRecord, KeptRecord, Kind, Limited, QuotaR
 use firefly_proto::meta as wire;
 use firefly_types::InodeId;
 
-/// A writer that asks how far its file may grow is granted this fraction of the remaining quota, so that it
-/// rarely asks.
-const GRANT_DIVISOR: u64 = 16;
-/// The smallest such grant, if that much remains.
-const MIN_GRANT_BYTES: u64 = 1 << 20;
-
 /// A validated request to set or remove a quota.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wanted {
@@ -188,22 +182,6 @@ pub(crate) fn list(op: &mut Op<'_>, space: &SnapshotSpace) -> Result<wire::ListQ
         }
     }
     Ok(wire::ListQuotasReply { quotas })
-}
-
-/// The length to which a file may grow. For clients of 0.2.0, which make no reservations.
-pub(crate) fn max_length(op: &mut Op<'_>, id: InodeId, wanted: u64) -> Result<u64, MetaError> {
-    let inode = op.stored(id)?;
-    let mut length = u64::MAX;
-    for number in op.quotas.numbers(inode.quota, inode.uid) {
-        let Some((record, used)) = op.quotas.get(number).filter(|(record, _)| record.bytes > 0) else {
-            continue;
-        };
-        let left = record.bytes.saturating_sub(u64::try_from(used.bytes).unwrap_or(0));
-        let more =
-            (left / GRANT_DIVISOR).max(MIN_GRANT_BYTES).max(wanted.saturating_sub(inode.length)).min(left);
-        length = length.min(inode.length.saturating_add(more));
-    }
-    Ok(length)
 }
 
 /// Moves an inode from quota `from` to quota `to`. Returns whether it changed.

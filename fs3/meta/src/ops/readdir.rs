@@ -2,7 +2,7 @@
 //! where it is whatever comes and goes around it: a name that exists throughout is listed once.
 
 use crate::error::MetaError;
-use crate::limits::{MAX_NAME, MAX_PREFETCH_BYTES, MAX_READDIR_BYTES, MAX_READDIR_ENTRIES, check_number};
+use crate::limits::{MAX_NAME, MAX_PREFETCH_BYTES, MAX_READDIR_ENTRIES, check_number};
 use crate::op::Op;
 use crate::perm::Right;
 use crate::schema::{DentryRecord, InodeRecord, Kind, keys};
@@ -50,8 +50,8 @@ pub(crate) fn authorize(op: &mut Op<'_>, request: &ReadDirRequest) -> Result<(),
 }
 
 /// One page: at most `limit` entries (0 means as many as fit) and at most
-/// [`MAX_READDIR_BYTES`] encoded. A client that `caches` it gets a larger page.
-pub(crate) fn read(op: &mut Op<'_>, request: &ReadDirRequest, caches: bool) -> Result<Page, MetaError> {
+/// [`MAX_PREFETCH_BYTES`] encoded.
+pub(crate) fn read(op: &mut Op<'_>, request: &ReadDirRequest) -> Result<Page, MetaError> {
     let dir = op.inode(InodeId(request.inode_id))?;
     let limit = match request.limit as usize {
         0 => MAX_READDIR_ENTRIES,
@@ -62,7 +62,6 @@ pub(crate) fn read(op: &mut Op<'_>, request: &ReadDirRequest, caches: bool) -> R
         if request.cursor.is_empty() { start } else { keys::after(&keys::dentry(dir.id, &request.cursor)) };
     let found = op.read_range(&(from, to), limit + 1)?;
     let mut page = Page { directory: dir, entries: Vec::new(), end: found.len() <= limit };
-    let max_bytes = if caches { MAX_PREFETCH_BYTES } else { MAX_READDIR_BYTES };
     let mut bytes = 0;
     for (key, value) in found.iter().take(limit) {
         let name = keys::dentry_name(key)?;
@@ -78,7 +77,7 @@ pub(crate) fn read(op: &mut Op<'_>, request: &ReadDirRequest, caches: bool) -> R
         let encoded = entry.encode_to_vec();
         let tickets = entry.inode.map_or(0, |inode| 1 + inode.shares.len());
         bytes += encoded.len() + ENTRY_OVERHEAD + tickets * TICKET_BYTES;
-        if bytes > max_bytes && !page.entries.is_empty() {
+        if bytes > MAX_PREFETCH_BYTES && !page.entries.is_empty() {
             page.end = false;
             break;
         }

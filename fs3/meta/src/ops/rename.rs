@@ -122,8 +122,8 @@ fn enter(
 }
 
 fn move_to_free_name(op: &mut Op<'_>, to_do: &Move, source: InodeRecord) -> Result<(), MetaError> {
-    op.remove_entry(to_do.parent, &to_do.name, source.id)?;
-    op.put_entry(to_do.new_parent, &to_do.new_name, &source)?;
+    op.remove_entry(to_do.parent, &to_do.name, source.id);
+    op.put_entry(to_do.new_parent, &to_do.new_name, &source);
     settle(op, source, to_do.parent, to_do.new_parent)?;
     touch_both(op, to_do);
     Ok(())
@@ -136,7 +136,7 @@ fn replace(
     source: InodeRecord,
     mut target: InodeRecord,
 ) -> Result<(), MetaError> {
-    op.remove_entry(to_do.new_parent, &to_do.new_name, target.id)?;
+    op.remove_entry(to_do.new_parent, &to_do.new_name, target.id);
     match (source.kind == Kind::Directory, target.kind == Kind::Directory) {
         (true, false) => return Err(MetaError::NotDirectory(target.id)),
         (false, true) => return Err(MetaError::IsDirectory(target.id)),
@@ -161,10 +161,10 @@ fn exchange(
     source: InodeRecord,
     target: InodeRecord,
 ) -> Result<(), MetaError> {
-    op.remove_entry(to_do.parent, &to_do.name, source.id)?;
-    op.remove_entry(to_do.new_parent, &to_do.new_name, target.id)?;
-    op.put_entry(to_do.new_parent, &to_do.new_name, &source)?;
-    op.put_entry(to_do.parent, &to_do.name, &target)?;
+    op.remove_entry(to_do.parent, &to_do.name, source.id);
+    op.remove_entry(to_do.new_parent, &to_do.new_name, target.id);
+    op.put_entry(to_do.new_parent, &to_do.new_name, &source);
+    op.put_entry(to_do.parent, &to_do.name, &target);
     settle(op, source, to_do.parent, to_do.new_parent)?;
     settle(op, target, to_do.new_parent, to_do.parent)?;
     touch_both(op, to_do);

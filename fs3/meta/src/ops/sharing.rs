@@ -116,15 +116,6 @@ pub(crate) fn take_back(
     Ok(true)
 }
 
-/// Rejects a client that does not support shared data, because it would read holes in its place.
-pub(crate) fn need_known(op: &Op<'_>, inode: &InodeRecord) -> Result<(), MetaError> {
-    if inode.shares.is_empty() || op.knows_shares {
-        return Ok(());
-    }
-    let why = "shares data with a clone, which this client is too old to read: remount the file system";
-    Err(MetaError::Unsupported(format!("{} {why}", inode.id)))
-}
-
 /// Truncates the shares of a file to a length above 0. A partial last chunk is modified, so it must be
 /// unshared first.
 pub(crate) fn cut(op: &mut Op<'_>, inode: &mut InodeRecord, length: u64) -> Result<(), MetaError> {

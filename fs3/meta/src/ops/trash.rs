@@ -316,7 +316,7 @@ fn relink(
         inode.nlink += 1;
     }
     inode.ctime = op.now;
-    op.put_entry(parent, name, &inode)?;
+    op.put_entry(parent, name, &inode);
     op.save(&mut inode);
     if inode.kind == Kind::Directory { Ok(()) } else { drop_reference(op, &inode) }
 }

@@ -38,7 +38,7 @@ pub(crate) fn detach(
             return Err(MetaError::Conflict);
         }
     }
-    op.remove_entry(parent, name, inode.id)?;
+    op.remove_entry(parent, name, inode.id);
     op.touch_directory(parent);
     op.add_dir_link(parent, -1)?;
     if !trash::keep_tree(op, &dir, name, &inode, survey.retention)? {
@@ -71,7 +71,7 @@ pub(crate) fn delete_page(op: &mut Op<'_>, dir: InodeId) -> Result<bool, MetaErr
         }
         let (name, entry) = (keys::dentry_name(key)?, DentryRecord::decode(value)?);
         let mut inode = op.stored(entry.inode)?;
-        op.remove_entry(dir, name, inode.id)?;
+        op.remove_entry(dir, name, inode.id);
         if inode.kind == Kind::Directory {
             op.condemn(&inode)?;
         } else {

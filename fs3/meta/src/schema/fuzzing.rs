@@ -91,13 +91,14 @@ fn tally() -> Tally {
 }
 
 fn inode(bytes: &[u8]) -> bool {
-    let decode = |bytes: &[u8]| InodeRecord::decode(ID, bytes).ok();
+    let stored = |inode| InodeRecord { has_unknown_holes: false, ..inode };
+    let decode = |bytes: &[u8]| InodeRecord::decode(ID, bytes).ok().map(stored);
     // Every lookup converts the record for its reply.
     let _ = decode(bytes).map(|inode| inode.to_wire());
     round_trip(bytes, decode, InodeRecord::encode)
 }
 
-/// One inode of each format version.
+/// Inodes with each optional part, and one that needs a migration.
 fn inodes() -> Vec<Vec<u8>> {
     let plain = InodeRecord {
         id: ID,
@@ -123,7 +124,7 @@ fn inodes() -> Vec<Vec<u8>> {
         lists: Lists::default(),
         shares: Shares::default(),
         holes: HoleMap::default(),
-        stores_holes: false,
+        has_unknown_holes: false,
         codings: Codings::new(),
         access: None,
     };
@@ -131,8 +132,10 @@ fn inodes() -> Vec<Vec<u8>> {
     let shares = Shares::new(vec![Share { span: (2, 3), data: (DataId(8), Generation(1)) }]);
     let cloned = InodeRecord { shares: shares.expect("one range is in order"), ..limited.clone() };
     let holes = HoleMap::from_bounds(&[16, 32]).expect("one range is in order");
-    let sparse = InodeRecord { holes, stores_holes: true, ..cloned.clone() };
-    [plain, limited, cloned, sparse].map(|inode| inode.encode()).into()
+    let sparse = InodeRecord { holes, ..cloned.clone() };
+    let mut seeds = Vec::from([plain, limited, cloned, sparse].map(|inode| inode.encode()));
+    seeds.push([&[3], &seeds[2][1..seeds[2].len() - 4]].concat());
+    seeds
 }
 
 fn inline_data(bytes: &[u8]) -> bool {

@@ -167,7 +167,7 @@ pub fn backlink_name(key: &[u8]) -> Result<&[u8], MetaError> {
     key.get(18..).ok_or_else(|| short("backlink key"))
 }
 
-/// The directory in which a file last lost an entry. Before the fourth format, it exists for every file with backlinks.
+/// The directory in which a file last lost an entry.
 pub fn last_directory(id: InodeId) -> Vec<u8> {
     key(tag::LAST_DIRECTORY, &[&id.0.to_be_bytes()])
 }

@@ -20,4 +20,4 @@ pub use settings::Settings;
 pub use snapshot::{HistoryRecord, HoldRecord, ScheduleRecord, SnapshotRecord};
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

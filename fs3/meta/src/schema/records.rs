@@ -1,8 +1,9 @@
-//! Records. Each starts with its format's version; a change of format gets a new number and a
-//! decoder for both.
+//! Records. Each starts with its format's version; a change of format gets a new number, and
+//! `migrate` converts the earlier ones.
 
 use super::codec::{Reader, Writer};
 use crate::error::MetaError;
+use crate::migrate;
 use firefly_proto::meta as wire;
 use firefly_types::{ChainId, ClientId, DataId, ErrorKind, Generation, InodeId, WireError};
 use fs3_core::acl::Acl;
@@ -12,21 +13,11 @@ use fs3_core::sparse::HoleMap;
 use fs3_core::target::payload_crc;
 use std::sync::Arc;
 
-/// Format of every record of the first release, and of most of this one.
+/// The format of most records.
 pub(super) const V1: u8 = 1;
 
-/// Format of an inode that counts for a directory's quota, or has access lists.
-const V2: u8 = 2;
-
-/// Format of one that shares data.
-const V3: u8 = 3;
-
-/// Format of a file with a hole map.
-const V4: u8 = 4;
-
-/// Stores that the first release began count data ids from 1, and that release did not flag sparse files. Later releases
-/// begin above this number, with a number from the clock.
-const FIRST_FLAGGED_DATA: DataId = DataId(1 << 40);
+/// The format of inodes.
+pub(crate) const INODE_VERSION: u8 = 4;
 
 /// In a record of shared data: the chunks lie as they do in the file that they come from. There may be other ways.
 const AS_THEY_ARE: u8 = 1;
@@ -227,8 +218,8 @@ pub struct InodeRecord {
     pub shares: Shares,
     /// The parts of a file that may be absent on storage.
     pub holes: HoleMap,
-    /// Whether the record stores `holes`. Otherwise they follow from [`InodeRecord::has_holes`].
-    pub stores_holes: bool,
+    /// `holes` covers the whole file because its holes were never recorded; not part of the record.
+    pub has_unknown_holes: bool,
     /// Where those lie that are erasure-coded; not part of the record.
     pub codings: Codings,
     /// The one that decides about access, as the running operation has read it; not part of the record.
@@ -249,22 +240,39 @@ impl Lists {
         u8::from(self.access) | u8::from(self.default) << 1
     }
 
-    fn from_u8(n: u8) -> Option<Self> {
-        (n <= 3).then_some(Self { access: n & 1 != 0, default: n & 2 != 0 })
+    fn take(r: &mut Reader<'_>) -> Result<Self, MetaError> {
+        match r.u8()? {
+            n @ 0..=3 => Ok(Self { access: n & 1 != 0, default: n & 2 != 0 }),
+            n => Err(r.bad(format!("invalid ACL flags {n}"))),
+        }
     }
+}
+
+fn take_shares(r: &mut Reader<'_>) -> Result<Shares, MetaError> {
+    let mut shares = Vec::new();
+    for _ in 0..r.u32()? {
+        let kind = r.u8()?;
+        if kind != AS_THEY_ARE {
+            return Err(r.bad(format!("unknown kind {kind} of shared data")));
+        }
+        let span = (r.u32()?, r.u32()?);
+        shares.push(Share { span, data: (DataId(r.u64()?), Generation(r.u32()?)) });
+    }
+    Shares::new(shares).ok_or_else(|| r.bad("the shared ranges are out of order"))
+}
+
+fn take_holes(r: &mut Reader<'_>) -> Result<HoleMap, MetaError> {
+    let mut bounds = Vec::new();
+    for _ in 0..r.u32()? {
+        bounds.extend([r.u64()?, r.u64()?]);
+    }
+    HoleMap::from_bounds(&bounds).ok_or_else(|| r.bad("the hole map is out of order"))
 }
 
 impl InodeRecord {
     /// As stored.
     pub fn encode(&self) -> Vec<u8> {
-        let is_plain = self.quota == 0 && self.lists == Lists::default();
-        let version = match (self.shares.is_empty(), is_plain) {
-            _ if self.stores_holes => V4,
-            (true, true) => V1,
-            (true, false) => V2,
-            (false, _) => V3,
-        };
-        let mut w = Writer::new(version);
+        let mut w = Writer::new(INODE_VERSION);
         w.u8(self.kind as u8).u32(self.mode).u32(self.uid).u32(self.gid).u32(self.nlink).u64(self.length);
         for stamp in [self.atime, self.mtime, self.ctime, self.btime] {
             stamp.put(&mut w);
@@ -273,30 +281,26 @@ impl InodeRecord {
         w.u32(self.rdev).u64(self.parent.0).u64(self.version);
         self.layout.put(&mut w);
         w.bytes(&self.target);
-        if version >= V2 {
-            w.u64(self.quota).u8(self.lists.to_u8());
+        w.u64(self.quota).u8(self.lists.to_u8());
+        w.u32(self.shares.iter().count() as u32);
+        for Share { span: (first, last), data: (data, generation) } in self.shares.iter() {
+            w.u8(AS_THEY_ARE).u32(*first).u32(*last).u64(data.0).u32(generation.0);
         }
-        if version >= V3 {
-            w.u32(self.shares.iter().count() as u32);
-            for Share { span: (first, last), data: (data, generation) } in self.shares.iter() {
-                w.u8(AS_THEY_ARE).u32(*first).u32(*last).u64(data.0).u32(generation.0);
-            }
-        }
-        if version >= V4 {
-            w.u32(self.holes.ranges().iter().count() as u32);
-            for hole in self.holes.ranges().iter() {
-                w.u64(hole.start).u64(hole.end);
-            }
+        w.u32(self.holes.ranges().iter().count() as u32);
+        for hole in self.holes.ranges().iter() {
+            w.u64(hole.start).u64(hole.end);
         }
         w.finish()
     }
 
     /// From the store.
     pub fn decode(id: InodeId, bytes: &[u8]) -> Result<Self, MetaError> {
-        let version = bytes.first().copied().filter(|version| [V2, V3, V4].contains(version)).unwrap_or(V1);
-        let mut r = Reader::new("inode", bytes, version)?;
+        if let Some(converted) = migrate::inode(id, bytes) {
+            return converted;
+        }
+        let mut r = Reader::new("inode", bytes, INODE_VERSION)?;
         let kind = r.u8()?;
-        let mut inode = Self {
+        let inode = Self {
             id,
             kind: Kind::from_u8(kind).ok_or_else(|| r.bad(format!("unknown kind {kind}")))?,
             mode: r.u32()?,
@@ -316,45 +320,14 @@ impl InodeRecord {
             version: r.u64()?,
             layout: FileLayout::take(&mut r)?,
             target: r.bytes()?,
-            quota: 0,
-            lists: Lists::default(),
-            shares: Shares::default(),
-            holes: HoleMap::default(),
-            stores_holes: version >= V4,
+            quota: r.u64()?,
+            lists: Lists::take(&mut r)?,
+            shares: take_shares(&mut r)?,
+            holes: take_holes(&mut r)?,
+            has_unknown_holes: false,
             codings: Codings::new(),
             access: None,
         };
-        if version >= V2 {
-            let (quota, lists) = (r.u64()?, r.u8()?);
-            (inode.quota, inode.lists) =
-                (quota, Lists::from_u8(lists).ok_or_else(|| r.bad(format!("invalid ACL flags {lists}")))?);
-        }
-        if version >= V3 {
-            let mut shares = Vec::new();
-            for _ in 0..r.u32()? {
-                let kind = r.u8()?;
-                if kind != AS_THEY_ARE {
-                    return Err(r.bad(format!("unknown kind {kind} of shared data")));
-                }
-                let span = (r.u32()?, r.u32()?);
-                shares.push(Share { span, data: (DataId(r.u64()?), Generation(r.u32()?)) });
-            }
-            inode.shares = Shares::new(shares).ok_or_else(|| r.bad("the shared ranges are out of order"))?;
-        }
-        if version >= V4 {
-            let mut bounds = Vec::new();
-            for _ in 0..r.u32()? {
-                bounds.extend([r.u64()?, r.u64()?]);
-            }
-            inode.holes =
-                HoleMap::from_bounds(&bounds).ok_or_else(|| r.bad("the hole map is out of order"))?;
-        } else if inode.kind == Kind::File && !inode.is_known_dense() {
-            inode.holes = HoleMap::unknown(inode.length);
-        }
-        let is_plain = inode.quota == 0 && inode.lists == Lists::default();
-        if (version == V2 && is_plain) || (version == V3 && inode.shares.is_empty()) {
-            return Err(r.bad("the record uses no feature of its format version"));
-        }
         r.end()?;
         Ok(inode)
     }
@@ -381,28 +354,14 @@ impl InodeRecord {
     }
 
     /// Whether parts of the file may never have been written, or were punched out. The flag stays set when writes fill
-    /// the last hole, so a stored hole map overrides it.
+    /// the last hole, so the hole map overrides it.
     pub fn has_holes(&self) -> bool {
-        self.kind == Kind::File && self.rdev == 1 && !(self.stores_holes && self.holes.ranges().is_empty())
+        self.kind == Kind::File && self.rdev == 1 && !self.holes.ranges().is_empty()
     }
 
     /// Says so of a file.
     pub fn set_holes(&mut self, has_holes: bool) {
         self.rdev = has_holes.into();
-    }
-
-    /// Whether a record without a hole map proves that the file has no holes.
-    fn is_known_dense(&self) -> bool {
-        self.is_small() || (!self.has_holes() && self.data >= FIRST_FLAGGED_DATA)
-    }
-
-    /// Prepares the hole map of a file for storing. `may_store`: no server can take over that cannot read one.
-    pub(crate) fn settle_holes(&mut self, may_store: bool) {
-        self.holes.truncate(self.length);
-        self.stores_holes |= may_store;
-        if !self.stores_holes && !self.holes.ranges().is_empty() && self.is_known_dense() {
-            self.set_holes(true);
-        }
     }
 
     /// Whether the file's data lie with the inode ([`SmallRecord`]): then it has none on its chains, and no holes.

@@ -9,7 +9,7 @@ use fs3_core::sparse::HoleMap;
 use proptest::prelude::*;
 
 /// Bytes from hexadecimal text with blanks.
-fn hex(text: &str) -> Vec<u8> {
+pub(crate) fn hex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> = text.bytes().filter(u8::is_ascii_hexdigit).collect();
     digits.chunks(2).map(|d| u8::from_str_radix(std::str::from_utf8(d).unwrap(), 16).unwrap()).collect()
 }
@@ -18,7 +18,7 @@ fn layout() -> FileLayout {
     FileLayout { chunk_bytes: 1 << 20, stripe: 2, coding: None, chains: vec![7, 8] }
 }
 
-fn inode() -> InodeRecord {
+pub(crate) fn inode() -> InodeRecord {
     let at = |seconds| Stamp { seconds, nanos: 0x0a0b_0c0d };
     InodeRecord {
         id: InodeId(9),
@@ -43,69 +43,42 @@ fn inode() -> InodeRecord {
         quota: 0,
         lists: Lists::default(),
         shares: Shares::default(),
-        holes: HoleMap::unknown(0x0102_0304_0506_0708),
-        stores_holes: false,
+        holes: HoleMap::default(),
+        has_unknown_holes: false,
         codings: Codings::new(),
         access: None,
     }
 }
 
-fn shares() -> Shares {
+pub(crate) fn shares() -> Shares {
     let share = |first, last, data| Share { span: (first, last), data: (DataId(data), Generation(1)) };
     Shares::new(vec![share(2, 3, 0x88), share(5, 5, 0x99)]).unwrap()
 }
 
 const LAYOUT: &str = "00001000 02000000 02000000 07000000 08000000";
 
-#[test]
-fn golden_inode() {
-    let bytes = hex(&format!(
-        "01 01 ed090000 e8030000 e9030000 02000000 0807060504030201
-         0100000000000000 0d0c0b0a 0200000000000000 0d0c0b0a
-         0300000000000000 0d0c0b0a ffffffffffffffff 0d0c0b0a
-         1100000000000000 22000000 3300000000000000 44000000 5500000000000000 6600000000000000
-         {LAYOUT} 02000000 746f"
-    ));
-    assert_eq!(inode().encode(), bytes);
-    assert_eq!(InodeRecord::decode(InodeId(9), &bytes).unwrap(), inode());
-    // One that counts for a quota, and has access lists.
-    let limited = InodeRecord { quota: 0x77, lists: Lists { access: true, default: true }, ..inode() };
-    let bytes = [&[2], &bytes[1..], &hex("7700000000000000 03")].concat();
-    assert_eq!(
-        (limited.encode(), InodeRecord::decode(InodeId(9), &bytes)),
-        (bytes.clone(), Ok(limited.clone()))
-    );
-    // One that shares data.
-    let sharing = InodeRecord { shares: shares(), ..limited };
-    let more = "02000000 01 02000000 03000000 8800000000000000 01000000 01 05000000 05000000 9900000000000000 01000000";
-    let bytes = [&[3], &bytes[1..], &hex(more)].concat();
-    assert_eq!(
-        (sharing.encode(), InodeRecord::decode(InodeId(9), &bytes)),
-        (bytes.clone(), Ok(sharing.clone()))
-    );
-    // One with a hole map.
-    let holes = HoleMap::from_bounds(&[0x10, 0x20]).unwrap();
-    let sparse = InodeRecord { holes, stores_holes: true, ..sharing };
-    let bytes = [&[4], &bytes[1..], &hex("01000000 1000000000000000 2000000000000000")].concat();
-    assert_eq!((sparse.encode(), InodeRecord::decode(InodeId(9), &bytes)), (bytes, Ok(sparse)));
-}
+/// The fields of [`inode`], from its kind to its target.
+pub(crate) const INODE_FIELDS: &str = "01 ed090000 e8030000 e9030000 02000000 0807060504030201
+    0100000000000000 0d0c0b0a 0200000000000000 0d0c0b0a
+    0300000000000000 0d0c0b0a ffffffffffffffff 0d0c0b0a
+    1100000000000000 22000000 3300000000000000 44000000 5500000000000000 6600000000000000
+    00001000 02000000 02000000 07000000 08000000 02000000 746f";
+
+/// The encoding of [`shares`].
+pub(crate) const INODE_SHARES: &str =
+    "02000000 01 02000000 03000000 8800000000000000 01000000 01 05000000 05000000 9900000000000000 01000000";
 
 #[test]
-fn a_record_without_a_hole_map_is_dense_only_if_its_release_flagged_sparse_files() {
-    let (dense, unknown) = (HoleMap::default(), HoleMap::unknown(inode().length));
-    let (first_release, second_release) = (DataId(0x11), DataId(14_000_000_000_000));
-    for (data, flag, holes) in
-        [(first_release, 0, &unknown), (second_release, 0, &dense), (second_release, 1, &unknown)]
-    {
-        let stored = InodeRecord { data, rdev: flag, ..inode() }.encode();
-        assert_eq!(&InodeRecord::decode(InodeId(9), &stored).unwrap().holes, holes, "{data}, {flag}");
-    }
-    // Until the upgrade is finished, the flag is all that can stand for a hole.
-    let holes = HoleMap::from_bounds(&[5, 6]).unwrap();
-    let mut sparse = InodeRecord { data: second_release, rdev: 0, holes, ..inode() };
-    sparse.settle_holes(false);
-    let stored = sparse.encode();
-    assert_eq!((stored[0], InodeRecord::decode(InodeId(9), &stored).unwrap().holes), (1, unknown));
+fn golden_inode() {
+    let bytes = hex(&format!("04 {INODE_FIELDS} 0000000000000000 00 00000000 00000000"));
+    assert_eq!((inode().encode(), InodeRecord::decode(InodeId(9), &bytes)), (bytes, Ok(inode())));
+    let (lists, holes) =
+        (Lists { access: true, default: true }, HoleMap::from_bounds(&[0x10, 0x20]).unwrap());
+    let full = InodeRecord { quota: 0x77, lists, shares: shares(), holes, ..inode() };
+    let bytes = hex(&format!(
+        "04 {INODE_FIELDS} 7700000000000000 03 {INODE_SHARES} 01000000 1000000000000000 2000000000000000"
+    ));
+    assert_eq!((full.encode(), InodeRecord::decode(InodeId(9), &bytes)), (bytes, Ok(full)));
 }
 
 #[test]
@@ -220,11 +193,11 @@ fn another_format_or_a_cut_record_is_an_error() {
 proptest! {
     /// Whatever decodes is exactly what would be written.
     #[test]
-    fn decoders_survive_anything(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), first in 0u8..4) {
+    fn decoders_survive_anything(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), first in 0u8..5) {
         if let Some(version) = bytes.first_mut() {
             *version = first;
         }
-        if let Ok(inode) = InodeRecord::decode(InodeId(9), &bytes) {
+        if let Ok(inode) = InodeRecord::decode(InodeId(9), &bytes) && first == 4 {
             prop_assert_eq!(inode.encode(), bytes.clone());
         }
         if let Ok(times) = DirTimes::decode(&bytes) {

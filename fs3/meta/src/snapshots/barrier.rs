@@ -91,7 +91,6 @@ impl Snapshots {
     /// Checks the request, and stops all writers in its tree.
     pub(crate) async fn barrier(&self, cred: &Cred, new: &NewSnapshot) -> Result<Barrier<'_>, MetaError> {
         self.txns.read(cred, |op| lifecycle::draft(op, new))?;
-        self.need_index().await?;
         self.recaller.settled().await;
         let flushed = self.flush(cred, new).await?;
         let _turn = self.turn.lock().await;

@@ -1,5 +1,5 @@
-//! The work on snapshots that spans transactions: the [barrier] that makes one an instant, the [index] of backlinks, the
-//! [removal] of deleted ones, [schedules] and the count of their [space]. [`crate::history`] explains how they are stored.
+//! The work on snapshots that spans transactions: the [barrier] that makes one an instant, the [removal] of deleted ones,
+//! [schedules] and the count of their [space]. [`crate::history`] explains how they are stored.
 //!
 //! * Grant: a hold keeps a snapshot for a job or a backup.
 //! * Expiry: it ends with its lifetime, if it has one.
@@ -8,14 +8,12 @@
 //!   leader counts the space again, and retries failed schedules at once.
 
 pub(crate) mod barrier;
-mod index;
 mod paths;
 mod removal;
 mod schedules;
 mod sessionless;
 mod space;
 
-use crate::cluster::Cluster;
 use crate::data::FileData;
 use crate::data::retention::Retention;
 use crate::ids::Ids;
@@ -39,7 +37,6 @@ async fn throttled<T>(step: impl Future<Output = T>) -> T {
 
 pub(crate) struct Snapshots {
     txns: Arc<Transactor>,
-    cluster: Arc<Cluster>,
     ids: Arc<Ids>,
     data: Arc<FileData>,
     recaller: Arc<Recaller>,
@@ -58,7 +55,6 @@ pub(crate) struct Snapshots {
 impl Snapshots {
     pub(crate) fn new(
         txns: Arc<Transactor>,
-        cluster: Arc<Cluster>,
         ids: Arc<Ids>,
         data: Arc<FileData>,
         recaller: Arc<Recaller>,
@@ -69,7 +65,6 @@ impl Snapshots {
             space: SpaceState::default(),
             paths: CachedPaths::new(),
             txns,
-            cluster,
             ids,
             data,
             recaller,

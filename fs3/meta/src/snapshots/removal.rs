@@ -1,4 +1,4 @@
-//! The worker that frees the space of deleted snapshots. It also ends expired holds and completes the index.
+//! The worker that frees the space of deleted snapshots. It also ends expired holds.
 
 use super::{Snapshots, throttled};
 use crate::data::retention::Verdict;
@@ -15,7 +15,6 @@ use crate::worker::{WorkerStatus, working};
 use firefly_control::{Report, Status};
 use firefly_store::transact;
 use firefly_types::lock;
-use fs3_core::format;
 use fs3_core::leases::LEASE;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -98,33 +97,14 @@ impl Snapshots {
         Ok(())
     }
 
-    async fn complete_index(&self, progress: impl Fn(u64)) -> Result<(), MetaError> {
-        let mut total = 0;
-        while let Some(entries) = throttled(self.index_page()).await? {
-            total += entries as u64;
-            progress(total);
-        }
-        Ok(())
-    }
-
     /// Runs the worker.
     pub(crate) async fn run(&self, report: &Report) {
         let idle = || Status::idle("no deleted snapshot holds space");
         let throttle = format!("{PAGE} records at a time, for half of the time");
         let status = WorkerStatus::register(report, "snapshots", throttle, idle());
         loop {
-            let pass = async {
-                if self.cluster.need_format(format::FOURTH).await.is_err() {
-                    return Ok(());
-                }
-                self.complete_index(|done| status.set(working(done, "indexing the names for snapshots")))
-                    .await?;
-                self.remove_deleted(|done| {
-                    status.set(working(done, "removing the records of deleted snapshots"))
-                })
-                .await
-            };
-            let result = pass.await;
+            let progress = |done| status.set(working(done, "removing the records of deleted snapshots"));
+            let result = self.remove_deleted(progress).await;
             status.set(idle());
             if let Err(error) = result {
                 status.fail("cannot maintain a snapshot", &error);

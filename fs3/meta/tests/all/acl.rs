@@ -4,7 +4,6 @@ use crate::common::{self, Client, ROOT, call, kind};
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
-use fs3_core::format;
 use std::sync::Arc;
 
 pub(crate) const ACCESS: &[u8] = b"system.posix_acl_access";
@@ -98,6 +97,4 @@ async fn new_entries_inherit_the_default_acl_regardless_of_the_umask() {
     assert_eq!(make(&mut root, b"after", InodeKind::File).await.mode, 0o600);
     let on_file = root.setxattr(&meta, file.inode_id, DEFAULT, &default, 0).await;
     assert_eq!(kind(on_file), ErrorKind::AccessDenied);
-    meta.set_format(format::FIRST);
-    assert_eq!(kind(root.setxattr(&meta, dir, DEFAULT, &default, 0).await), ErrorKind::Unsupported);
 }

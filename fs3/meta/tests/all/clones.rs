@@ -3,10 +3,9 @@
 use crate::common::{self, Client, HandClock, ROOT, call, count, kind, small, stored_small};
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
-use firefly_store::MemKv;
+use firefly_store::{Kv, MemKv};
 use firefly_types::{ChainId, DataId, ErrorKind, Generation, WireError};
 use fs3_core::coding::{CODED, Coded};
-use fs3_core::format;
 use fs3_core::shares::{Data, Share, Shares, Span};
 use fs3_meta::garbage::ChunkRemover;
 use fs3_meta::layout::ClusterLayout;
@@ -148,9 +147,7 @@ impl Fixture {
     pub(crate) async fn new() -> Self {
         let (kv, clock, chains) = (Arc::new(MemKv::new()), Arc::default(), Arc::default());
         let meta = start(&kv, &clock, &chains).await;
-        let mut client = Client::root();
-        client.caller.leases = true;
-        Self { kv, clock, chains, meta, client }
+        Self { kv, clock, chains, meta, client: Client::root() }
     }
 
     pub(crate) async fn restart(&mut self) {
@@ -232,15 +229,15 @@ impl Fixture {
         self.meta.collect_garbage(chains, Duration::ZERO).await.unwrap();
     }
 
-    /// The data ids of existing and recently deleted files.
-    pub(crate) async fn known(&self) -> BTreeSet<u64> {
-        let mut known = BTreeSet::new();
-        for removed in [false, true] {
-            let request = ListDataRequest { caller: self.client.same(), after: Vec::new(), removed };
-            known.extend(
-                call::<_, ListDataReply>(&self.meta, method::LIST_DATA, &request).await.unwrap().data_ids,
-            );
+    /// The data ids that files refer to, or that are being deleted or encoded.
+    async fn known(&self) -> BTreeSet<u64> {
+        let mut known: BTreeSet<u64> = common::garbage(&*self.kv).iter().map(|(data, _)| *data).collect();
+        for inode in self.listed_files(0).await.into_iter().filter_map(|file| file.inode) {
+            known.extend(inode.shares.iter().map(|share| share.data_id).chain([inode.data_id]));
         }
+        let (from, to) = fs3_meta::schema::keys::all_coded();
+        let coded = self.kv.begin().range(&from, &to, 60_000).unwrap();
+        known.extend(coded.iter().map(|(key, _)| fs3_meta::schema::keys::coded_data(key).unwrap().0));
         known
     }
 
@@ -481,31 +478,7 @@ async fn invalid_clones_are_rejected() {
     std::mem::swap(&mut user, &mut fixture.client);
     assert_eq!(kind(fixture.clone(ROOT, &[(file, "a")]).await), ErrorKind::AccessDenied);
     std::mem::swap(&mut user, &mut fixture.client);
-    // While a rollback is possible, nothing is stored that the older release cannot read.
-    meta.set_format(format::FIRST);
-    assert_eq!(kind(fixture.clone(ROOT, &[(file, "a")]).await), ErrorKind::Unsupported);
-    meta.set_format(format::NEWEST);
-
-    // A client without support for shared data would read holes in its place.
     fixture.clone(ROOT, &[(file, "a")]).await.unwrap();
-    let mut old = Client::new(3, 1, 0);
-    for leases in [true, false] {
-        // A client without recalls would not learn that chunks have moved.
-        (old.caller.leases, old.caller.shares) = (leases, !leases);
-        for write in [false, true] {
-            assert_eq!(kind(old.open(&meta, file, write).await), ErrorKind::Unsupported);
-        }
-    }
-    let open = OpenRequest { caller: old.next(), inode_id: file, brief: true, ..Default::default() };
-    assert_eq!(kind(call::<_, OpenReply>(&meta, method::OPEN, &open).await), ErrorKind::Unsupported);
-    assert_eq!(
-        old.getattr(&meta, file).await.unwrap().length,
-        2 * CHUNK as u64,
-        "old clients can still stat it"
-    );
-    let other = fixture.make("other", b"text").await;
-    old.open(&meta, other, false).await.unwrap();
-    assert_eq!(kind(fixture.clone(ROOT, &[(other, "b")]).await), ErrorKind::Unsupported, "it is open there");
 }
 
 #[tokio::test]

@@ -124,7 +124,9 @@ async fn an_interrupted_encoding_leaks_nothing() {
     assert!(never.await.is_err());
     fixture.restart().await;
     assert_eq!(count(&*fixture.kv, b'O'), 1);
-    assert!(fixture.known().await.len() > 2, "data that is being encoded is not listed as orphaned");
+    let stored = fixture.stored();
+    let kept = fixture.discard(&stored, true).await.unwrap().in_use as usize;
+    assert!(kept > 2 && kept == stored.len(), "data that are being encoded are not orphaned");
     fixture.meta.drop_unfinished().await.unwrap();
     assert_eq!(count(&*fixture.kv, b'O'), 0);
     fixture.work().await;

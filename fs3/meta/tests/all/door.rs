@@ -100,6 +100,29 @@ async fn dots_are_not_made_removed_or_renamed() {
 }
 
 #[tokio::test]
+async fn a_client_that_is_too_old_is_told_to_upgrade() {
+    let (_, meta) = in_memory().await;
+    let good = Client::root().next().unwrap();
+    for old in [
+        Caller { leases: false, ..good.clone() },
+        Caller { shares: false, ..good.clone() },
+        Caller { renews: false, ..good.clone() },
+    ] {
+        // Every request begins with its caller.
+        let request = NumbersRequest { caller: Some(old) };
+        for number in [method::WATCH, method::GET_ATTR, method::SET_ATTR, firefly_proto::methods::locks::JOIN]
+        {
+            let error = call::<_, ()>(&meta, number, &request).await.unwrap_err();
+            let is_clear = error.to_string().contains("upgrade Firefly on this machine");
+            assert!(
+                error.kind() == firefly_types::ErrorKind::Unsupported && is_clear,
+                "{number:#x}: {error}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
 async fn the_caller_must_say_who_it_is() {
     let (_, meta) = in_memory().await;
     let ask = |caller| GetAttrRequest { caller, inode_id: ROOT, ..Default::default() };

@@ -127,7 +127,6 @@ async fn count_all(shape: Shape, n: usize) -> Vec<Count> {
     () = count!(node, STAT_FS, StatFsRequest { inode_id });
     () = count!(node, LIST_FILES, ListFilesRequest {});
     () = count!(node, LIST_NAMES, ListNamesRequest {});
-    () = count!(node, LIST_DATA, ListDataRequest {});
     let (inside, outside) = (keyed(&node, top).await, keyed(&node, other).await);
     () = count!(
         inside,
@@ -169,8 +168,7 @@ async fn count_all(shape: Shape, n: usize) -> Vec<Count> {
     batch!(SET_ATTR, i, SetAttrRequest { inode_id: files[i], mode: Some(0o600) });
     batch!(RENAME, i, RenameRequest { parent, name: name("f", i), new_parent: dir, new_name: name("g", i) });
     batch!(UNLINK, i, UnlinkRequest { parent, name: name("g", i) });
-    let names = (0..n).map(|i| name("n", i)).collect();
-    () = count!(node, REMOVE_NAMES, RemoveNamesRequest { parent, names, session: node.delegate(dir).await });
+    batch!(UNLINK, i, UnlinkRequest { parent, name: name("n", i) });
     let ListTrashReply { mut names, .. } = count!(node, LIST_TRASH, ListTrashRequest { inode_id: dir });
     let KeptName { name, removed, .. } = names.pop().unwrap();
     () = count!(

@@ -1,4 +1,4 @@
-//! The hole map under reports of current, stale and older clients.
+//! The hole map under reports of current and stale clients.
 
 use crate::common::{Client, ROOT, call, in_memory, kind};
 use firefly_proto::meta::*;
@@ -46,22 +46,5 @@ async fn only_current_reports_fill_holes() {
     for (length, holes) in [(50, vec![10, 50]), (5, vec![]), (70, vec![5, 70])] {
         let truncate = SetAttrRequest { inode_id, length: Some(length), ..Default::default() };
         assert_eq!(client.setattr(&meta, truncate).await.unwrap().hole_map, ranges(&holes));
-    }
-}
-
-#[tokio::test]
-async fn an_older_client_leaves_every_byte_a_possible_hole_unless_it_reports_none() {
-    let (_, meta) = in_memory().await;
-    // Clients of 0.2.0 have leases and flag sparse files; those of 0.1.0 do neither.
-    for (nth, (is_second, made_holes, holes)) in
-        [(true, false, vec![]), (true, true, vec![0, 100]), (false, false, vec![0, 100])]
-            .into_iter()
-            .enumerate()
-    {
-        let mut client = Client::new(nth as u64 + 1, 1, 0);
-        (client.caller.leases, client.caller.shares) = (is_second, is_second);
-        let inode_id = client.create(&meta, ROOT, &[b'a' + nth as u8]).await.unwrap().inode.unwrap().inode_id;
-        let request = SyncRequest { inode_id, length: Some(100), made_holes, ..Default::default() };
-        assert_eq!(sync(&meta, &mut client, request).await.unwrap(), holes, "client {nth}");
     }
 }

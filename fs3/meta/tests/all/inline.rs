@@ -89,14 +89,7 @@ impl Fixture {
         let (kv, chains) = (Arc::new(Filling::default()), Arc::new(Chains::default()));
         let meta = open(kv.clone(), Arc::default()).await;
         meta.set_chunk_store(chains.clone());
-        Self { kv, chains, meta, client: Self::knowing(1) }
-    }
-
-    /// A client with support for inline data.
-    fn knowing(id: u64) -> Client {
-        let mut client = Client::new(id, 1, 0);
-        client.caller.leases = true;
-        client
+        Self { kv, chains, meta, client: Client::root() }
     }
 
     async fn make(&mut self, name: &[u8]) -> (Inode, u64) {
@@ -176,27 +169,6 @@ async fn inline_data_is_returned_with_the_inode() {
     assert_eq!((meta.collect_small().await.unwrap(), meta.collect_small().await.unwrap()), (1, 0));
     assert_eq!(stored_small(&*fixture.kv), [(id, b"text".to_vec())].into());
     assert!(garbage(&*fixture.kv).is_empty(), "it had nothing on its chains");
-}
-
-#[tokio::test]
-async fn inline_data_moves_to_chunks_for_old_clients() {
-    let mut fixture = Fixture::new().await;
-    let meta = fixture.meta.clone();
-    for (name, brief) in [(b"a", true), (b"b", false)] {
-        let inode = fixture.small(name, b"text").await;
-        let mut old = Client::new(2, 1 + u32::from(brief), 0);
-        let request =
-            OpenRequest { caller: old.next(), inode_id: inode.inode_id, brief, ..Default::default() };
-        let told = call::<_, OpenReply>(&meta, method::OPEN, &request).await.unwrap().inode.unwrap();
-        assert!(!told.is_small && told.small.is_none() && told.length == 4, "{told:?}");
-        assert_eq!(fixture.on_chains(&inode).unwrap(), b"text");
-    }
-    assert!(stored_small(&*fixture.kv).is_empty());
-    // An old client that has an empty file open would never see its inline data.
-    let (inode, _) = fixture.make(b"c").await;
-    Client::new(3, 1, 0).open(&meta, inode.inode_id, false).await.unwrap();
-    assert_eq!(kind(fixture.sync(inode.inode_id, b"text").await), ErrorKind::Unsupported);
-    assert!(stored_small(&*fixture.kv).is_empty());
 }
 
 #[tokio::test]
@@ -354,7 +326,4 @@ async fn invalid_inline_data_is_rejected() {
     let request = SyncRequest { caller, inode_id: id, small: Some(damaged), ..Default::default() };
     let refused: Result<InodeReply, _> = call(&fixture.meta, method::SYNC, &request).await;
     assert_eq!(kind(refused), ErrorKind::Unavailable, "it is to be sent again");
-    // While a rollback is possible, nothing is stored that the older release cannot read.
-    fixture.meta.set_format(fs3_core::format::FIRST);
-    assert_eq!(kind(fixture.sync(id, b"text").await), ErrorKind::Unsupported);
 }

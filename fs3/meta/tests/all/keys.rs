@@ -74,7 +74,6 @@ fn requests(client: &mut Client, at: Place, own: Place) -> Vec<(u16, bool, Vec<u
     add!(method::GET_ATTR, true, GetAttrRequest { inode_id: file, on_chains: true });
     add!(method::READ_DIR, false, ReadDirRequest { inode_id: dir });
     add!(method::STAT_FS, false, StatFsRequest { inode_id: dir });
-    add!(method::ROOM, false, RoomRequest { inode_id: file });
     add!(method::GET_XATTR, false, GetXattrRequest { inode_id: file, name: attribute() });
     add!(method::LIST_XATTR, false, ListXattrRequest { inode_id: file });
     add!(method::LIST_TRASH, false, ListTrashRequest { inode_id: dir });
@@ -107,7 +106,6 @@ fn requests(client: &mut Client, at: Place, own: Place) -> Vec<(u16, bool, Vec<u
     );
     add!(method::EMPTY_TRASH, true, EmptyTrashRequest { inode_id: dir, names: kept });
     add!(method::HOLD_NAMES, true, HoldNamesRequest { inode_id: dir });
-    add!(method::REMOVE_NAMES, true, RemoveNamesRequest { parent: dir });
     add!(method::OPEN, true, OpenRequest { inode_id: file, write: true });
     add!(method::OPEN, false, OpenRequest { inode_id: file });
     add!(
@@ -176,12 +174,8 @@ async fn a_key_cannot_administer_or_use_another_client() {
     let mut requests = vec![
         (method::ADOPT, adopt.encode_to_vec()),
         (method::SET_QUOTA, SetQuotaRequest { caller: client.next(), quota, remove: false }.encode_to_vec()),
-        (
-            method::LIST_DATA,
-            ListDataRequest { caller: client.same(), after: vec![], removed: true }.encode_to_vec(),
-        ),
     ];
-    let listings = [method::LIST_DATA, method::LIST_FILES, method::LIST_NAMES, method::FIND_REFERENCED];
+    let listings = [method::LIST_FILES, method::LIST_NAMES, method::FIND_REFERENCED];
     for number in listings.into_iter().chain([method::DISCARD, method::EMPTY_TRASH]) {
         requests.push((number, NumbersRequest { caller: client.next() }.encode_to_vec()));
     }
@@ -512,7 +506,7 @@ async fn prefetches_stay_inside_the_directory_of_the_key() {
     let (server, mut client) = keyed(&meta, own.dir, KeyUsers::All, false);
     let (inode_id, prefetch) = (own.dir, vec![ROOT, other.dir, own.file, u64::MAX, inside.dir]);
 
-    let caller = client.same().map(|caller| Caller { leases: true, renews: true, ..caller });
+    let caller = client.same();
     let request = ReadDirRequest { caller, inode_id, prefetch: prefetch.clone(), ..Default::default() };
     let reply: ReadDirReply = call(&server, method::READ_DIR, &request).await.unwrap();
     let listed = reply.prefetched.iter().flat_map(|page| &page.entries).map(|entry| entry.inode_id);

@@ -32,7 +32,13 @@ async fn call<R: Message + Default>(
 }
 
 fn caller(id: u64, sequence: u64) -> Option<Caller> {
-    Some(Caller { client_id: id, session_epoch: 1, channel: 1, sequence, leases: true, ..Default::default() })
+    Some(Caller {
+        client_id: id,
+        session_epoch: 1,
+        channel: 1,
+        sequence,
+        ..firefly_proto::meta_compat::caller()
+    })
 }
 
 impl Client {
@@ -95,6 +101,7 @@ impl Client {
             length,
             truncate_version,
             release,
+            hold_serial: 1,
             ..Default::default()
         };
         call(&self.meta, method::SYNC, &request).await
@@ -267,13 +274,12 @@ async fn a_delegation_is_recalled_before_other_clients_read_or_change() {
     let hold = HoldNamesRequest { caller: a.next(), inode_id: 1, prefetch: Vec::new() };
     let held: HoldNamesReply = call(&meta, method::HOLD_NAMES, &hold).await.unwrap();
     assert!(held.wait_ms > 0, "b may still have cached entries");
-    let remove = async |names: &[&str]| -> Result<u32, MetaError> {
-        let names = names.iter().map(|name| name.as_bytes().to_vec()).collect();
-        let (parent, session) = (1, held.session);
-        let request = RemoveNamesRequest { caller: a.next(), parent, session, names, mtime: None };
-        Ok(call::<RemoveNamesReply>(&meta, method::REMOVE_NAMES, &request).await?.removed)
+    let remove = async |name: &str| {
+        let unlink = UnlinkRequest { caller: a.next(), parent: 1, name: name.into(), directory: false };
+        let steps = vec![crate::common::node::step(method::UNLINK, &unlink, 1, held.session)];
+        call::<BatchReply>(&meta, method::BATCH, &BatchRequest { caller: a.next(), steps }).await
     };
-    assert_eq!(remove(&["x", "never"]).await.unwrap(), 2);
+    remove("x").await.unwrap();
     b.lookup("x").await.unwrap_err();
     a.take_recalls();
     let wanted = |recalled: &[Recall], look| recalled.iter().any(|r| r.inode_id == 1 && r.look == look);
@@ -292,7 +298,7 @@ async fn a_delegation_is_recalled_before_other_clients_read_or_change() {
     }
     b.unlink("y").await;
     b.create("y", false).await;
-    assert_eq!(remove(&["y"]).await.unwrap_err().kind(), firefly_types::ErrorKind::PermissionDenied);
+    assert_eq!(remove("y").await.unwrap_err().kind(), firefly_types::ErrorKind::PermissionDenied);
     b.lookup("y").await.unwrap();
 }
 
@@ -327,7 +333,7 @@ async fn appends_are_serialised() {
     let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
     let file = a.create("f", true).await.inode.unwrap().inode_id;
     b.open(file, true, false).await.unwrap();
-    let hold = move |id| HoldRequest { caller: caller(id, 0), inode_id: file, serial: 0 };
+    let hold = move |id| HoldRequest { caller: caller(id, 0), inode_id: file, serial: 1 };
     let _: InodeReply = call(&meta, method::HOLD, &hold(1)).await.unwrap();
     let other = {
         let meta = meta.clone();

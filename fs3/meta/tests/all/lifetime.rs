@@ -517,13 +517,13 @@ async fn a_listing_keeps_its_place_while_names_come_and_go() {
     assert_eq!(seen, wanted);
     // A page is also bounded in bytes: 1024 long names with attributes do not fit one.
     let dir = root.mkdir(&meta, ROOT, b"long").await.unwrap();
-    for n in 0..300 {
+    for n in 0..600 {
         root.create(&meta, dir, format!("{n:0255}").as_bytes()).await.unwrap();
     }
     let request =
         ReadDirRequest { caller: root.same(), inode_id: dir, with_attributes: true, ..Default::default() };
     let page: ReadDirReply = call(&meta, method::READ_DIR, &request).await.unwrap();
-    assert!(!page.end && page.entries.len() < 300);
-    assert!(prost::Message::encoded_len(&page) <= fs3_meta::limits::MAX_READDIR_BYTES);
-    assert_eq!(root.names(&meta, dir, 0).await.unwrap().len(), 300);
+    assert!(!page.end && page.entries.len() < 600);
+    assert!(prost::Message::encoded_len(&page) <= fs3_meta::limits::MAX_PREFETCH_BYTES);
+    assert_eq!(root.names(&meta, dir, 0).await.unwrap().len(), 600);
 }

@@ -5,7 +5,6 @@ use crate::common::{self, Client, ROOT, call, count, kind};
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
 use firefly_types::{ErrorKind, Nanos};
-use fs3_core::format;
 use fs3_meta::MetaError;
 use fs3_meta::clock::Clock;
 use std::collections::BTreeSet;
@@ -69,11 +68,6 @@ impl Fixture {
         self.client.unlink(&self.meta.clone(), ROOT, b"gone", false).await.unwrap();
         self.work().await;
         self.store_orphan(data)
-    }
-
-    async fn list(&self, after: Vec<u8>) -> ListDataReply {
-        let request = ListDataRequest { caller: self.client.same(), after, removed: false };
-        call(&self.meta, method::LIST_DATA, &request).await.unwrap()
     }
 }
 
@@ -151,14 +145,11 @@ async fn an_adoption_through_another_server_invalidates_the_scan() {
 }
 
 #[tokio::test]
-async fn other_generations_of_a_file_are_orphans_once_rollback_is_impossible() {
+async fn other_generations_of_a_file_are_orphans() {
     let mut fixture = Fixture::new().await;
     let file = fixture.make("file", b"text").await;
     let id = fixture.own(file).await.0;
     let (next, later) = (fixture.store_orphan((id, 1)), fixture.store_orphan((id, 2)));
-    fixture.meta.set_format(format::SECOND);
-    assert_eq!(fixture.discard(&[next], true).await.unwrap().in_use, 1);
-    fixture.meta.set_format(format::NEWEST);
     assert_eq!(fixture.discard(&[(id, 0), later], true).await.unwrap().chunks, 1);
     assert_eq!(fixture.read(file).await, b"text");
 
@@ -218,25 +209,6 @@ async fn add_files(fixture: &mut Fixture, count: usize) {
         let originals: Vec<(u64, &str)> = names.iter().map(|name| (empty, name.as_str())).collect();
         fixture.clone(ROOT, &originals).await.unwrap();
     }
-}
-
-/// The previous release's `ff fs gc` deletes all data that this listing omits.
-#[tokio::test]
-async fn the_listing_includes_data_that_move_to_an_earlier_inode() {
-    let mut fixture = Fixture::new().await;
-    let best = fixture.make("best", b"").await;
-    add_files(&mut fixture, 4200).await;
-    let latest = fixture.make("latest", &[7; CHUNK]).await;
-    let moved = fixture.own(latest).await.0;
-    let first = fixture.list(Vec::new()).await;
-    assert!(!first.next.is_empty() && moved < first.newest);
-    fixture.fill(best, latest).await;
-    fixture.truncate(latest, 0).await.unwrap();
-    fixture.client.unlink(&fixture.meta.clone(), ROOT, b"latest", false).await.unwrap();
-    // Even a new server, with a new snapshot, continues correctly.
-    fixture.restart().await;
-    let second = fixture.list(first.next).await;
-    assert!(second.next.is_empty() && second.data_ids.contains(&moved));
 }
 
 /// Each reading is a second later, as if the store were very slow.

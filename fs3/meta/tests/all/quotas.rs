@@ -3,12 +3,9 @@
 use crate::common::{self, Client, HandClock, ROOT, call, kind};
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
-use firefly_store::{MemKv, Store, StoreOptions};
+use firefly_store::MemKv;
 use firefly_types::ErrorKind;
-use fs3_core::format;
 use fs3_meta::{Meta, MetaError};
-use futures::FutureExt;
-use futures::future::FusedFuture;
 use std::sync::Arc;
 
 impl Client {
@@ -25,11 +22,6 @@ impl Client {
 
     async fn grow(&mut self, meta: &Arc<Meta>, inode_id: u64, length: u64) -> Result<Inode, MetaError> {
         self.setattr(meta, SetAttrRequest { inode_id, length: Some(length), ..Default::default() }).await
-    }
-
-    async fn max_length(&self, meta: &Arc<Meta>, inode_id: u64, length: u64) -> u64 {
-        let request = RoomRequest { caller: self.same(), inode_id, length };
-        call::<_, RoomReply>(meta, method::ROOM, &request).await.unwrap().length
     }
 
     async fn file(&mut self, meta: &Arc<Meta>, dir: u64, name: &[u8]) -> Result<u64, MetaError> {
@@ -64,15 +56,11 @@ async fn a_directory_quota_is_enforced() {
     let new = root.file(&meta, inner, b"new").await.unwrap();
     assert_eq!(kind(root.grow(&meta, new, 401).await), ErrorKind::QuotaExceeded);
     root.grow(&meta, new, 300).await.unwrap();
-    assert_eq!(
-        [root.max_length(&meta, new, 400).await, root.max_length(&meta, new, 1 << 40).await],
-        [400, 400]
-    );
     // Data that is already written is accepted beyond the limit.
     let session = root.open(&meta, new, true).await.unwrap().session;
     root.close(&meta, new, session, Some(900)).await.unwrap();
     assert_eq!(root.used(&meta).await, [(4, 1500)]);
-    assert_eq!(root.max_length(&meta, new, 901).await, 900);
+    assert_eq!(kind(root.grow(&meta, new, 901).await), ErrorKind::QuotaExceeded);
     root.grow(&meta, new, 0).await.unwrap();
 
     root.file(&meta, top, b"5").await.unwrap();
@@ -80,7 +68,6 @@ async fn a_directory_quota_is_enforced() {
     assert_eq!(kind(root.mkdir(&meta, top, b"6").await), ErrorKind::QuotaExceeded);
     let outside = root.file(&meta, ROOT, b"outside").await.unwrap();
     assert!(!root.getattr(&meta, outside).await.unwrap().is_limited);
-    assert_eq!(root.max_length(&meta, outside, 1).await, u64::MAX);
     assert_eq!(kind(root.rename(&meta, (ROOT, b"outside"), (top, b"6"), 0).await), ErrorKind::QuotaExceeded);
 
     // The usage survives a restart.
@@ -149,57 +136,8 @@ async fn a_user_quota_is_enforced() {
     assert_eq!(ann.used(&meta).await, [(2, 100)]);
 }
 
-/// The lengths to which a file may grow, requested while a commit of its new length is in flight. The limit
-/// is 1000 bytes.
-async fn max_lengths_during_a_commit(answers_recalls: bool) -> Vec<u64> {
-    let dir = tempfile::tempdir().unwrap();
-    let meta = common::open(Store::open(dir.path(), StoreOptions::default()).unwrap(), Arc::default()).await;
-    let mut root = Client::root();
-    root.limit(&meta, of_dir(ROOT, 1000, 0)).await.unwrap();
-    let inode_id = root.file(&meta, ROOT, b"file").await.unwrap();
-    let caller = root.same().map(|caller| Caller { leases: answers_recalls, ..caller });
-    let poll = async |instance, received| {
-        let request = WatchRequest { caller: caller.clone(), instance, received, ..Default::default() };
-        call::<_, WatchReply>(&meta, method::WATCH, &request).await.unwrap()
-    };
-    let (instance, mut answers) = (poll(0, 0).await.instance, Vec::new());
-    for length in (10..500).step_by(10) {
-        let sync = SyncRequest { caller: root.next(), inode_id, length: Some(length), ..Default::default() };
-        let max_length = RoomRequest { caller: caller.clone(), inode_id, length: 1000 };
-        let mut commit = Box::pin(call::<_, InodeReply>(&meta, method::SYNC, &sync).fuse());
-        let is_done = futures::poll!(&mut commit).is_ready();
-        // Like a mount, it acknowledges a recall only after its own commit.
-        let answer_recalls = async {
-            if !is_done {
-                (&mut commit).await.unwrap();
-            }
-            loop {
-                let ids = poll(instance, 0).await.recalls.iter().map(|recall| recall.id).collect();
-                let request = RecalledRequest { open: Vec::new(), caller: caller.clone(), ids };
-                call::<_, RecalledReply>(&meta, method::RECALLED, &request).await.unwrap();
-            }
-        };
-        tokio::select! {
-            biased;
-            reply = call::<_, RoomReply>(&meta, method::ROOM, &max_length) => answers.push(reply.unwrap().length),
-            _ = answer_recalls => {}
-        }
-        if !commit.is_terminated() {
-            commit.await.unwrap();
-        }
-    }
-    answers
-}
-
 #[tokio::test]
-async fn a_length_that_is_being_committed_does_not_count_twice() {
-    assert!(max_lengths_during_a_commit(true).await.iter().all(|length| *length == 1000));
-    // Negative control: without the recall, the bytes in flight are missing from the answer.
-    assert!(max_lengths_during_a_commit(false).await.contains(&990));
-}
-
-#[tokio::test]
-async fn quotas_need_root_valid_limits_and_a_finalised_upgrade() {
+async fn quotas_need_root_and_valid_limits() {
     let (_, meta) = common::in_memory().await;
     let (mut root, mut ann) = (Client::root(), Client::new(2, 1, 1000));
     assert_eq!(kind(ann.limit(&meta, of_user(1000, 0, 1)).await), ErrorKind::PermissionDenied);
@@ -209,6 +147,4 @@ async fn quotas_need_root_valid_limits_and_a_finalised_upgrade() {
     let file = root.file(&meta, ROOT, b"file").await.unwrap();
     assert_eq!(kind(root.limit(&meta, of_dir(file, 1, 0)).await), ErrorKind::NotDirectory);
     root.limit(&meta, of_user(1, u64::MAX, u64::MAX)).await.unwrap();
-    meta.set_format(format::FIRST);
-    assert_eq!(kind(root.limit(&meta, of_user(1, 1, 1)).await), ErrorKind::Unsupported);
 }

@@ -287,7 +287,6 @@ async fn a_stop_ends_the_calls_that_wait_for_other_clients() {
     let running = serve_with(config, Arc::new(Removed::default()), stop.clone()).await.unwrap();
     let meta = Remote { net: Client::new(identity("a test")), address: running.addr.to_string() };
     let [mut writer, mut other] = [1, 2].map(|id| Who::new(id, 1, 0));
-    (writer.caller.leases, other.caller.leases) = (true, true);
     let mut poll = WatchRequest { caller: writer.same(), ..Default::default() };
     let file = writer.create(&meta, ROOT, b"file").await.unwrap().inode.unwrap().inode_id;
     let WatchReply { instance, .. } = call(&meta, method::WATCH, &poll).await.unwrap();

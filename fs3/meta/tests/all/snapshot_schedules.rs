@@ -8,7 +8,6 @@ use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
 use firefly_store::MemKv;
 use firefly_types::ErrorKind;
-use fs3_core::format;
 use fs3_meta::{Meta, MetaError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -143,9 +142,6 @@ async fn users_schedule_their_own_directories_and_never_expire_snapshots_of_root
     let (meta, mut owner, mut other) =
         (fixture.meta.clone(), Client::new(8, 0, 1000), Client::new(9, 0, 1001));
     let dir = owner.mkdir(&meta, ROOT, b"dir").await.unwrap();
-    meta.set_format(format::THIRD);
-    assert_eq!(kind(set(&meta, &mut owner, dir, 1).await), ErrorKind::Unsupported);
-    meta.set_format(format::FOURTH);
     assert_eq!(kind(set(&meta, &mut owner, dir, 5000).await), ErrorKind::InvalidArgument);
     set(&meta, &mut fixture.client, dir, 1).await.unwrap();
     assert_eq!(fixture.apply_at(HOUR).await, "01T01");

@@ -9,7 +9,6 @@ use fs3_core::snapshots::View;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 const BYTES: u64 = CHUNK as u64;
@@ -45,7 +44,7 @@ impl Fixture {
         self.client.setattr(&self.meta, request).await.unwrap();
     }
 
-    async fn listed_files(&self, mut after: u64) -> Vec<ListedFile> {
+    pub(crate) async fn listed_files(&self, mut after: u64) -> Vec<ListedFile> {
         let mut files = Vec::new();
         loop {
             let request =
@@ -172,7 +171,7 @@ async fn a_large_history_is_counted_by_the_worker_listed_for_fsck_and_freed_in_f
     fixture.meta.count_snapshot_space().await.unwrap();
     assert_eq!(fixture.space().await, (vec![1], 1));
 
-    assert_eq!(fixture.listed_files(0).await.len() as u64, FILES - 1, "older clients see no versions");
+    assert_eq!(fixture.listed_files(0).await.len() as u64, FILES - 1, "versions are listed only on request");
     let versions = fixture.listed_files(View::Listing.of(firefly_types::InodeId(0)).0).await;
     let numbers = versions.iter().map(|file| file.inode.as_ref().unwrap().inode_id);
     assert!(numbers.eq(ids.iter().map(|id| snapshot.root - ROOT + id)));
@@ -193,7 +192,7 @@ async fn data_that_only_a_snapshot_refers_to_are_no_orphans() {
     let snapshot = fixture.snapshot(ROOT, "one", &[]).await.unwrap();
     fixture.remove("file").await;
     fixture.work().await;
-    assert_eq!(fixture.known().await, BTreeSet::from([data_id]), "the listing for older releases");
+    assert_eq!(fixture.discard(&[(data_id, generation)], true).await.unwrap().in_use, 1);
 
     // The census has seen only the version. Then a clone of it takes the data as its own, which have no holder record.
     let copy = fixture.clone(ROOT, &[(snapshot.root - ROOT + id, "copy")]).await.unwrap()[0];

@@ -376,7 +376,7 @@ async fn holds_and_protection_keep_a_snapshot() {
 }
 
 #[tokio::test]
-async fn the_backlink_index_follows_concurrent_changes() {
+async fn backlinks_follow_concurrent_changes() {
     const FILES: usize = 1100;
     let mut fixture = Fixture::new().await;
     let (meta, mut other) = (fixture.meta.clone(), Client::new(9, 0, 0));
@@ -384,7 +384,7 @@ async fn the_backlink_index_follows_concurrent_changes() {
     for nth in 1..FILES {
         other.link(&meta, file, ROOT, &name(nth)).await.unwrap();
     }
-    assert_eq!(count(&*fixture.kv, b'b'), 0, "the store is as an upgrade leaves it");
+    assert_eq!(count(&*fixture.kv, b'b'), FILES);
     let renames = async {
         for nth in (0..FILES).step_by(50) {
             other.rename(&meta, (ROOT, &name(nth)), (ROOT, &name(2 * FILES - nth)), 0).await.unwrap();

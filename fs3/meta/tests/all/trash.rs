@@ -1,12 +1,11 @@
 //! The trash: listing, restore and purge.
 
-use crate::common::{self, Client, HandClock, ROOT, call, count, garbage, in_memory, kind, stored_inodes};
+use crate::common::{self, Client, HandClock, ROOT, call, count, garbage, kind, stored_inodes};
 use firefly_control::Space;
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
 use firefly_store::MemKv;
 use firefly_types::ErrorKind;
-use fs3_core::format;
 use fs3_meta::{Meta, MetaError};
 use std::sync::Arc;
 
@@ -278,18 +277,4 @@ async fn users_list_and_restore_only_their_own_entries() {
     for bad in [&b"7 days"[..], b"", b"-1d", b"1e9d", b"\xff"] {
         assert_eq!(kind(ann.setxattr(&meta, own, b"fs3.trash", bad, 0).await), ErrorKind::InvalidArgument);
     }
-}
-
-#[tokio::test]
-async fn the_trash_needs_a_finalised_upgrade() {
-    let (kv, meta) = in_memory().await;
-    let mut root = Client::root();
-    meta.set_format(format::FIRST);
-    let set = root.setxattr(&meta, ROOT, b"fs3.trash", b"7d", 0).await;
-    assert_eq!(kind(set), ErrorKind::Unsupported);
-    root.create(&meta, ROOT, b"a").await.unwrap();
-    root.unlink(&meta, ROOT, b"a", false).await.unwrap();
-    assert_eq!(count(kv.as_ref(), b'U'), 0);
-    meta.set_format(format::NEWEST);
-    root.setxattr(&meta, ROOT, b"fs3.trash", b"7d", 0).await.unwrap();
 }

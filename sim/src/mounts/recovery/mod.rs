@@ -200,7 +200,8 @@ pub(super) async fn run(options: Options) -> Outcome {
 }
 
 async fn enable_coding(fs: &Fs3) {
-    let directory = fs.stat_path(&Credentials::ROOT, CODED, false).await.expect("the cluster is healthy");
+    let directory =
+        fs.resolve(&Credentials::ROOT, CODED.as_bytes(), false).await.expect("the cluster is healthy");
     let scheme = scheme().to_string();
     let set = fs.setxattr(&Credentials::ROOT, directory.inode_id, b"fs3.coding", scheme.as_bytes(), 0).await;
     set.expect("the cluster has chains for the scheme");

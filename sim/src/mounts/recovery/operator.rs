@@ -95,9 +95,10 @@ impl Operator<'_> {
         self.workload.audit(fs).await?;
         after_garbage(async || self.workload.verify_quota(fs).await).await?;
         for directory in DIRECTORIES {
-            for entry in fs.list(&ROOT, directory).await.map_err(failed)? {
+            let found = fs.resolve_directory(&ROOT, directory.as_bytes()).await.map_err(failed)?;
+            for entry in fs.list_inode(&ROOT, found.inode_id).await.map_err(failed)? {
                 let path = format!("{directory}/{}", String::from_utf8_lossy(&entry.name));
-                fs.remove_path(&ROOT, &path, false).await.map_err(failed)?;
+                fs.remove_at(&ROOT, path.as_bytes(), false).await.map_err(failed)?;
             }
         }
         fs.empty_whole_trash(&ROOT).await.map_err(failed)?;

@@ -192,7 +192,7 @@ impl Snapshots {
         };
         let Some((id, mut bytes)) = source.filter(|_| self.record.is_some()) else { return Ok(()) };
         let (source, path) = (open(&self.console, id).await?, format!("/{CLONES}/{}", moment()));
-        let clone = self.console.create_path(&WHO, &path, 0o644).await?;
+        let clone = self.console.create_at(&WHO, path.as_bytes(), 0o644).await?;
         if clone.clone_range(&source, 0, bytes.len() as u64).await? == Some(bytes.len() as u64) {
             bytes[0] = b'#';
             clone.write_at(0, &bytes[..1], Durability::Buffered).await?;
@@ -244,7 +244,11 @@ impl Snapshots {
         }
         sleep(REMOVAL_TIMEOUT).await;
         for (path, bytes) in self.clones.take() {
-            if self.console.read_file(&WHO, &path).await.map_err(|error| failed("read a clone", error))?
+            if self
+                .console
+                .read_all(&WHO, path.as_bytes())
+                .await
+                .map_err(|error| failed("read a clone", error))?
                 != bytes
             {
                 return Err(format!("the clone {path} differs from its source in a snapshot"));

@@ -23,7 +23,7 @@ async fn start(seed: u64, without: Option<SnapshotGuard>) -> (Arc<Cluster>, Arc<
     let cluster = Cluster::new(seed, options).await;
     cluster.network.calm();
     let (writer, user) = (cluster.client(1).await, cluster.client(2).await);
-    writer.write_file(&WHO, "/a", &[1; LENGTH]).await.unwrap();
+    writer.write_all(&WHO, b"/a", &[1; LENGTH]).await.unwrap();
     (cluster, writer, user)
 }
 
@@ -166,9 +166,10 @@ fn sixteen_busy_clients_neither_starve_the_barrier_nor_are_starved() {
         let clients = (0..16).map(async |nth| {
             let (fs, step) = (cluster.client(10 + nth).await, Cell::new(0));
             fs.defer_changes();
-            let top = fs.mkdir_all(&WHO, &format!("/{nth}"), 0o755).await.unwrap().inode_id;
+            let top = fs.create_dirs(&WHO, format!("/{nth}").as_bytes(), 0o755).await.unwrap().inode_id;
             let own = join_all(
-                (0..4).map(async |file| fs.create_path(&WHO, &format!("/{nth}/f{file}"), 0o644).await),
+                (0..4)
+                    .map(async |file| fs.create_at(&WHO, format!("/{nth}/f{file}").as_bytes(), 0o644).await),
             );
             let (own, shared) = (own.await, open_to_write(&fs, "/a").await);
             while !is_done.get() {

@@ -178,7 +178,8 @@ fn create_files(
         let name = format!("file-{nth}");
         let content: Vec<u8> = name.bytes().cycle().take(FILE_BYTES).collect();
         run.compare(1, |dir| fs::write(dir.join(&name), &content));
-        let inode = runtime.block_on(fs.stat_path(&Credentials::ROOT, &format!("/{dir}/{name}"), false));
+        let inode =
+            runtime.block_on(fs.resolve(&Credentials::ROOT, format!("/{dir}/{name}").as_bytes(), false));
         let (chain, routing) = (ChainId(inode.unwrap().layout.unwrap().chains[0]), fs.routing().current());
         let mut replicas = routing.chain(chain).unwrap().serving.iter();
         let is_healthy = replicas.any(|replica| survivor.iter().any(|at| at.to_string() == replica.address));

@@ -69,7 +69,7 @@ async fn laps_in(fs: &Fs3, snapshot: &Snapshot) -> Result<[u64; 3], FsError> {
 /// Takes, checks and deletes snapshots until `stop`. Returns their number.
 async fn take_snapshots(site: &Site, laps: &AtomicU64, stop: &CancellationToken) -> Result<usize, FsError> {
     let (fs, mut kept, mut count) = (site.connect().await, Vec::new(), 0);
-    let inode_id = fs.stat_path(&WHO, "/relay", false).await?.inode_id;
+    let inode_id = fs.resolve(&WHO, b"/relay", false).await?.inode_id;
     while !stop.is_cancelled() {
         tokio::time::sleep(Duration::from_millis(300)).await;
         let (request, before) = (

@@ -167,7 +167,7 @@ pub(super) fn a_deleted_snapshot_is_never_read_again(cluster: &Cluster, here: &P
     // The start of `ff` would outlast the cached path.
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let (fs, who) = (cluster.client().await, Credentials::ROOT);
-        let id = fs.stat_path(&who, "/p/.snapshots/one", false).await.unwrap().snapshot_id;
+        let id = fs.resolve(&who, b"/p/.snapshots/one", false).await.unwrap().snapshot_id;
         assert!(path.exists());
         fs.delete_snapshot(&who, id, false).await.unwrap();
         assert!(!path.exists());

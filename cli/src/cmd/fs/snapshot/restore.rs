@@ -57,7 +57,9 @@ async fn create_parents(fs: &Vfs, path: &[&str], originals: &[Inode], top: &Inod
 }
 
 async fn clone(fs: &Vfs, original: &Inode, to: &str) -> Result<Cloned> {
-    let (parent, name) = fs.client().parent_of(fs.credentials(), to).await?;
+    let located = fs.client().locate(fs.credentials(), to.as_bytes()).await;
+    let (parent, name) = located.map_err(cause).with_context(|| format!("cannot create {to}"))?;
+    let name = str::from_utf8(name)?;
     if is_read_only(parent.inode_id) {
         bail!("{to} is in a snapshot: choose a path in the live tree");
     }

@@ -8,7 +8,7 @@ use firefly_proto::meta::{
     ListedFile, StatFsReply, StatFsRequest,
 };
 use firefly_proto::methods::meta as method;
-use firefly_types::{DataId, ErrorKind, Generation, InodeId};
+use firefly_types::{DataId, Generation, InodeId};
 use fs3_core::shares::Data;
 use fs3_core::snapshots::{View, is_read_only};
 use prost::Message;
@@ -33,13 +33,7 @@ impl<'a> Metadata<'a> {
         method: u16,
         request: impl Fn(Caller) -> Q + Sync,
     ) -> Result<R, FsError> {
-        self.io.ask(what, method, self.who, request).await.map_err(|error| match error.kind() {
-            ErrorKind::Unsupported => {
-                let why = "the metadata server runs an older release; upgrade it, or use that release's `ff`";
-                FsError::invalid(ErrorKind::Unsupported, format!("{what}: {why}"))
-            }
-            _ => error,
-        })
+        self.io.ask(what, method, self.who, request).await
     }
 
     pub(super) async fn inode_count(&self) -> Result<u64, FsError> {

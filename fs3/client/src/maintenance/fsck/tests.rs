@@ -232,11 +232,7 @@ fn replicas_differ_only_if_no_update_is_in_flight() {
     second[1].state.version += 1;
     assert_eq!(confirm_mismatch(&first, &idle, &second, &coverage()), None, "another update has come");
     first[1].state.digest = None;
-    assert_eq!(
-        confirm_mismatch(&first, &idle, &first, &coverage()),
-        None,
-        "an older server sends no checksum"
-    );
+    assert_eq!(confirm_mismatch(&first, &idle, &first, &coverage()), None, "a server may send no checksum");
 }
 
 #[test]

@@ -5,10 +5,10 @@
 use firefly_control::{CheckToken, accept_connections, directory};
 use firefly_net::{Buf, BufPool, Identity, Payload, Reply, Request, Server, Service};
 use firefly_proto::meta::*;
-use firefly_proto::methods;
 use firefly_proto::mgmtd::manager_server::{Manager, ManagerServer};
 use firefly_proto::mgmtd::*;
 use firefly_proto::storage::*;
+use firefly_proto::{meta_compat, methods};
 use firefly_types::{ClusterId, ClusterSecret, ErrorKind, WireError};
 use fs3_client::{ChunkClient, ClientOptions, Fs3};
 use futures::future::BoxFuture;
@@ -21,6 +21,9 @@ use tokio::sync::{OnceCell, watch};
 use tokio_util::sync::CancellationToken;
 
 pub const CHUNK: u32 = 64 << 10;
+
+/// The duration of leases. The fake recalls none, and they outlast every test.
+const LEASE_MS: u32 = 3_600_000;
 
 pub struct Cluster {
     pub identity: Identity,
@@ -279,6 +282,8 @@ pub struct MetaState {
     pub swallow_replies: u32,
     pub creates: u32,
     pub syncs: u32,
+    /// The cluster has not finished an earlier upgrade.
+    pub is_outdated: bool,
 }
 
 fn not_found() -> WireError {
@@ -315,7 +320,23 @@ impl MetaState {
         Ok(inode.clone())
     }
 
+    /// Answers a request. Only the replies about open live files carry a lease, so that clients cache no names.
     fn handle(&mut self, method: u16, head: &[u8], chains: &[u32]) -> Result<Vec<u8>, WireError> {
+        use methods::meta::*;
+        let mut reply = self.run(method, head, chains)?;
+        if matches!(method, CREATE | OPEN | SYNC | SET_ATTR)
+            || (method == GET_ATTR && GetAttrRequest::decode(head).unwrap().settled)
+        {
+            let inode = InodeReply::decode(&reply[..]).unwrap().inode.unwrap();
+            if inode.kind() == InodeKind::File && inode.snapshot_id == 0 {
+                let inode = Some(Inode { lease_ms: LEASE_MS, ..Inode::default() });
+                reply.extend(InodeReply { inode }.encode_to_vec());
+            }
+        }
+        Ok(reply)
+    }
+
+    fn run(&mut self, method: u16, head: &[u8], chains: &[u32]) -> Result<Vec<u8>, WireError> {
         use methods::meta::*;
         let reply = |inode| InodeReply { inode: Some(inode) }.encode_to_vec();
         Ok(match method {
@@ -324,6 +345,17 @@ impl MetaState {
                 let id = *self.names.get(&(q.parent, q.name)).ok_or_else(not_found)?;
                 reply(self.inode(id)?)
             }
+            WATCH => {
+                let flags = if self.is_outdated { WatchReply::default() } else { meta_compat::watch_reply() };
+                WatchReply { instance: 1, presence_ms: LEASE_MS, ..flags }.encode_to_vec()
+            }
+            END_SESSIONS => {
+                for opened in EndSessionsRequest::decode(head).unwrap().opened {
+                    assert!(self.sessions.remove(&opened.session).is_some(), "closed twice");
+                }
+                Vec::new()
+            }
+            REMOVE_TREE => return Err(WireError::new(ErrorKind::TooLarge, "remove it name by name")),
             GET_ATTR => reply(self.inode(GetAttrRequest::decode(head).unwrap().inode_id)?),
             SET_ATTR => {
                 let q = SetAttrRequest::decode(head).unwrap();
@@ -450,6 +482,11 @@ impl Service for Meta {
 
     fn handle<'a>(&'a self, request: Request) -> BoxFuture<'a, Result<Reply, WireError>> {
         Box::pin(async move {
+            if request.method == methods::meta::WATCH
+                && WatchRequest::decode(request.head.clone()).unwrap().instance > 0
+            {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
             // Every request begins with the caller as field 1.
             let caller = NumbersRequest::decode(request.head.clone()).unwrap().caller.expect("a caller");
             let (client, channel, sequence) = (caller.client_id, caller.channel, caller.sequence);
@@ -657,6 +694,15 @@ impl Cluster {
 
     pub async fn connect(&self) -> Arc<Fs3> {
         Fs3::connect(self.options()).await.unwrap()
+    }
+
+    /// Waits until no file has a session. Clients send a close without changes in the background.
+    pub async fn wait_for_closes(&self) {
+        let deadline = std::time::Instant::now() + Duration::from_secs(60);
+        while !self.meta.state.lock().unwrap().sessions.is_empty() {
+            assert!(std::time::Instant::now() < deadline, "a closed file keeps its session");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
     }
 
     /// Ends a node's process: connections break.

@@ -87,8 +87,8 @@ fn difference(path: Vec<u8>, old: Option<DentryRecord>, new: Option<DentryRecord
     wire::Difference { path, old_inode, new_inode, old_kind, new_kind }
 }
 
-/// Every change of data or of extended attributes also sets the change time. Release 0.4.0 counted a writer's crash
-/// only among the truncations.
+/// Every change of data or of extended attributes also sets the change time. In stored versions, a writer's crash
+/// may show only in the count of truncations.
 fn is_modified(old: &InodeRecord, new: &InodeRecord) -> bool {
     let visible = |inode: &InodeRecord| {
         (inode.ctime, inode.mtime, inode.length, inode.mode, inode.uid, inode.gid, inode.nlink, inode.keeps())

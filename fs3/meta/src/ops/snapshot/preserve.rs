@@ -116,7 +116,7 @@ pub(crate) fn references(inode: &InodeRecord) -> BTreeMap<Data, Vec<Span>> {
 
 /// Whether versions or their clones have referred to the file's own data.
 pub(crate) fn is_pinned(op: &mut Op<'_>, inode: &InodeRecord) -> Result<bool, MetaError> {
-    Ok(op.snapshots()?.links_all_entries() && op.tx.get(&keys::holder(own_data(inode), inode.id))?.is_some())
+    Ok(op.tx.get(&keys::holder(own_data(inode), inode.id))?.is_some())
 }
 
 /// Fails if the file must be frozen before its chunks change.

@@ -42,10 +42,10 @@ fn offsets(file: &InodeRecord, (first, last): Span) -> Range<u64> {
     u64::from(first) * chunk_bytes..(u64::from(last) + 1) * chunk_bytes
 }
 
-/// The bytes of `range` that a version has on storage. Without a hole map, all bytes of the file count.
+/// The bytes of `range` that a version has on storage. If its holes are unknown, all bytes of the file count.
 fn stored(version: &InodeRecord, range: &Range<u64>) -> ByteRanges {
     let mut stored: ByteRanges = std::iter::once(range.start..range.end.min(version.length)).collect();
-    if version.has_holes() && version.stores_holes {
+    if version.has_holes() && !version.has_unknown_holes {
         version.holes.ranges().within(range.clone()).for_each(|hole| stored.remove(hole));
     }
     stored

@@ -7,6 +7,7 @@ pub mod node;
 pub mod posix;
 
 use firefly_proto::meta::*;
+use firefly_proto::meta_compat;
 use firefly_proto::methods::meta as method;
 use firefly_store::lossy::LossyDisk;
 use firefly_store::{Kv, MemKv, Store, StoreOptions};
@@ -194,22 +195,7 @@ pub struct Client {
 
 impl Client {
     pub fn new(client_id: u64, channel: u32, uid: u32) -> Self {
-        let caller = Caller {
-            renews: false,
-            fence_serial: 0,
-            client_id,
-            session_epoch: 1,
-            channel,
-            sequence: 0,
-            uid,
-            gid: uid,
-            groups: vec![],
-            trace_id: 0,
-            attempt_epoch: 0,
-            job_id: 0,
-            leases: false,
-            shares: true,
-        };
+        let caller = Caller { client_id, session_epoch: 1, channel, uid, gid: uid, ..meta_compat::caller() };
         Self { caller }
     }
 

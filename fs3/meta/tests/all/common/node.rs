@@ -2,6 +2,7 @@
 
 use super::{OPEN_ROOT, call};
 use firefly_proto::meta::*;
+use firefly_proto::meta_compat;
 use firefly_proto::methods::meta as method;
 use firefly_store::MemKv;
 use firefly_types::Nanos;
@@ -58,8 +59,7 @@ pub struct Node {
 
 impl Node {
     pub async fn start(meta: &Arc<Meta>, client_id: u64) -> Self {
-        let caller =
-            Caller { client_id, channel: 1, leases: true, shares: true, renews: true, ..Default::default() };
+        let caller = Caller { client_id, channel: 1, ..meta_compat::caller() };
         let ((key, rounds, sequence, poller), max_rounds) = (Default::default(), Arc::new(u64::MAX.into()));
         let mut node = Self { meta: meta.clone(), caller, key, rounds, max_rounds, sequence, poller };
         node.connect().await;
