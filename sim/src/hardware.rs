@@ -1,4 +1,4 @@
-//! Worlds whose servers report their hosts and the health of their disks, as those of 0.3.0 do. Disks fail and slow down
+//! Worlds whose servers report their hosts and the health of their disks. Disks fail and slow down
 //! in these reports only, so the checkers see what the manager's reaction does to a server that is still able to serve.
 
 use crate::world::World;

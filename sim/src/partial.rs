@@ -1,6 +1,6 @@
 //! Partial network faults, which spare heartbeats, and the probes that reveal them.
 //!
-//! The servers and clients of some runs send probes, as those of 0.4.0 do. Such a run begins with one partial fault and no
+//! The servers and clients of some runs send probes. Such a run begins with one partial fault and no
 //! other, so that the manager's verdict can be checked. Later ones happen among all other faults.
 
 use crate::network::{End, PartialKind as Kind};

@@ -197,7 +197,8 @@ impl Fixture {
             chunk[place] = *byte;
         }
         let (caller, length) = (self.client.next(), Some(end as u64));
-        let request = SyncRequest { caller, inode_id: id, length, ..Default::default() };
+        let filled = Some(ByteRanges { bounds: vec![at as u64, end as u64] });
+        let request = SyncRequest { caller, inode_id: id, length, filled, ..Default::default() };
         call::<_, InodeReply>(&self.meta, method::SYNC, &request).await.map(drop)
     }
 

@@ -1,6 +1,7 @@
 //! How long files and their data live: sessions, unlinked files that are open, truncates,
 //! published lengths, the garbage worker, clients that are not heard of any more.
 
+use crate::common::live::Live;
 use crate::common::{self, Client, HandClock, ROOT, call, count, garbage, in_memory, kind};
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
@@ -64,7 +65,7 @@ impl ChunkRemover for FakeChunks {
     }
 }
 
-async fn open_file(meta: &Meta, client: &mut Client, name: &[u8]) -> (Inode, u64) {
+async fn open_file(meta: &impl common::Target, client: &mut Client, name: &[u8]) -> (Inode, u64) {
     let request = CreateRequest {
         caller: client.next(),
         parent: ROOT,
@@ -80,7 +81,7 @@ async fn open_file(meta: &Meta, client: &mut Client, name: &[u8]) -> (Inode, u64
 }
 
 async fn sync(
-    meta: &Meta,
+    meta: &impl common::Target,
     client: &mut Client,
     inode_id: u64,
     length: u64,
@@ -217,7 +218,7 @@ async fn a_file_that_is_renamed_over_goes_when_it_is_closed() {
 
 #[tokio::test]
 async fn a_published_length_only_grows_unless_the_file_was_cut_in_between() {
-    let (_, meta) = in_memory().await;
+    let meta = Live(in_memory().await.1);
     let (mut one, mut two) = (Client::new(1, 1, 0), Client::new(2, 1, 0));
     let (file, session) = open_file(&meta, &mut one, b"f").await;
     let id = file.inode_id;
@@ -245,6 +246,7 @@ async fn a_published_length_only_grows_unless_the_file_was_cut_in_between() {
 #[tokio::test]
 async fn opening_with_truncate_gives_new_data_and_discards_the_old() {
     let (kv, meta) = in_memory().await;
+    let meta = Live(meta);
     let (mut one, mut two) = (Client::new(1, 1, 0), Client::new(2, 1, 0));
     let (file, session) = open_file(&meta, &mut one, b"f").await;
     one.close(&meta, file.inode_id, session, Some(4096)).await.unwrap();

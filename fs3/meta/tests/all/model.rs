@@ -3,6 +3,7 @@
 //!
 //! `FIREFLY_SEED=n` repeats one seed, `FIREFLY_SEEDS=n` runs more of them.
 
+use crate::common::live::Live;
 use crate::common::posix::{Change, Node, Posix, Refusals, Sort, When, Who, Written};
 use crate::common::{
     self, Client, HandClock, Rebooting, Target, call, count, garbage, stored_inodes, stored_small,
@@ -10,7 +11,7 @@ use crate::common::{
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
 use firefly_store::{Kv, MemKv, Store, StoreOptions};
-use fs3_meta::{Meta, MetaError};
+use fs3_meta::MetaError;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,10 +65,10 @@ fn clock() -> Arc<HandClock> {
     clock
 }
 
-impl World<Arc<Meta>> {
+impl World<Live> {
     async fn plain(kv: Arc<dyn Kv>, seed: u64) -> Self {
         let clock = clock();
-        Self::new(common::open(kv.clone(), clock.clone()).await, kv, clock, seed)
+        Self::new(Live(common::open(kv.clone(), clock.clone()).await), kv, clock, seed)
     }
 }
 
@@ -122,11 +123,6 @@ impl<T: Target> World<T> {
     }
 
     async fn compare_quotas(&self) {
-        // The clock jumps, and the deleted files of a silent client would not count. A poll would make the server wait
-        // for the client's answers to its recalls.
-        for client in &self.clients {
-            client.getattr(&self.meta, 1).await.unwrap();
-        }
         let request = ListQuotasRequest { caller: Client::root().same() };
         let reply: ListQuotasReply = call(&self.meta, method::LIST_QUOTAS, &request).await.unwrap();
         for quota in reply.quotas {
@@ -149,6 +145,9 @@ impl<T: Target> World<T> {
         }
         self.model.step = self.step;
         self.clock.set(self.step * STEP);
+        // The leases of the last step end, so that the server keeps no replaced file for their holders.
+        self.clock.let_readers_end();
+        self.clock.let_readers_end();
     }
 
     fn name(&mut self) -> Vec<u8> {
@@ -270,7 +269,6 @@ impl<T: Target> World<T> {
             self.model.create(&who, parent, &name, sort, mode, &target, inode.inode_id, inode.data_id);
         }
         if open.0 || open.1 {
-            self.model.node(inode.inode_id).small = None;
             self.model.open_session(&who, inode.inode_id, reply.session, open.0);
         } else {
             assert_eq!(reply.session, 0);
@@ -703,10 +701,10 @@ async fn the_namespace_survives_reopening_the_store() {
                 world.count().await;
             }
             // Everything acknowledged is there again; the server itself kept nothing.
-            world.meta = common::in_memory().await.1;
+            world.meta = Live(common::in_memory().await.1);
             world.kv = Arc::new(MemKv::new());
             world.kv = open();
-            world.meta = common::open(world.kv.clone(), world.clock.clone()).await;
+            world.meta = Live(common::open(world.kv.clone(), world.clock.clone()).await);
             world.clock.let_readers_end();
             world.compare().await;
         }

@@ -571,7 +571,7 @@ fn a_mount_that_cannot_be_handed_over_is_replaced() {
             .contains("was replaced by a new mount (the new executable is stored on the mount itself")
     );
 
-    // Mounts of earlier releases reject the ioctl, as other file systems do.
+    // A mount without a handover socket rejects the ioctl, as other file systems do.
     let earlier = cluster.dir().join("earlier");
     fs::create_dir(&earlier).unwrap();
     run("mount", &["-t", "tmpfs", "none"], &earlier);
@@ -580,7 +580,7 @@ fn a_mount_that_cannot_be_handed_over_is_replaced() {
     command.args(["fs", "mount", "--foreground", "--replace", "--take-over"]).arg(&earlier);
     let mut new = command.stdout(Stdio::piped()).spawn().unwrap();
     let printed = BufReader::new(new.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-    assert!(printed.contains("too old to support handover") && is_mounted(&earlier), "{printed}");
+    assert!(printed.contains("offers no handover") && is_mounted(&earlier), "{printed}");
     run("umount", &[], &earlier);
     assert!(new.wait().unwrap().success());
 }

@@ -163,9 +163,9 @@ pub struct ReplicaMismatch {
 pub struct ChunkReplica {
     /// Bytes.
     pub length: u32,
-    /// Grows with each update; 0 if the server is too old to report it.
+    /// Grows with each update.
     pub version: u64,
-    /// Checksum of the content; `None` if the server is too old to report it.
+    /// Checksum of the content; `None` if the listing has none.
     pub digest: Option<u32>,
     /// A read or the scrub has found a corrupt block in it that no replica could repair.
     pub is_corrupt: bool,

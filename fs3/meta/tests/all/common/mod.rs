@@ -3,6 +3,7 @@
 #![allow(unreachable_pub, reason = "a module of tests")]
 
 pub mod kept;
+pub mod live;
 pub mod node;
 pub mod posix;
 
@@ -149,7 +150,7 @@ impl Target for Rebooting {
     async fn handle(&self, number: u16, head: &[u8]) -> Result<Vec<u8>, MetaError> {
         loop {
             let (disk, meta) = self.now();
-            match meta.handle(number, head).await {
+            match live::Live(meta).handle(number, head).await {
                 Err(MetaError::Store { .. } | MetaError::Unavailable(_)) if disk.is_off() => {
                     self.reboot().await
                 }
@@ -161,7 +162,7 @@ impl Target for Rebooting {
     async fn work(&self) -> Result<(), MetaError> {
         loop {
             let (disk, meta) = self.now();
-            match Target::work(&meta).await {
+            match live::Live(meta).work().await {
                 Err(_) if disk.is_off() => self.reboot().await,
                 done => return done,
             }

@@ -590,7 +590,7 @@ impl Posix {
             let old = (node.data, node.generation);
             (node.length, node.mtime, node.ctime) = (0, now, now);
             node.generation += 1;
-            if node.small.is_none() {
+            if node.small.take().is_none() {
                 self.garbage.insert(old);
             }
             if who.uid != 0 {
@@ -598,20 +598,17 @@ impl Posix {
             }
             self.cut(who, id);
         }
-        // Nobody in this model answers recalls: whoever opens a file looks for its data on the chains.
-        self.node(id).small = None;
         Ok(())
     }
 
     fn publish(&mut self, who: &Who, id: u64, written: &Written, known: u64) -> Result<(), Refusals> {
         let now = When::Step(self.step);
-        let is_open_elsewhere = self.sessions.values().any(|s| s.inode == id && s.client != who.client);
         let node = self.node(id);
         let length = written.length();
         if node.cuts == known {
             match written {
                 Written::Small(data) => {
-                    if (node.length > 0 && node.small.is_none()) || is_open_elsewhere {
+                    if node.length > 0 && node.small.is_none() {
                         return Err(vec![Unsupported]);
                     }
                     if length < node.length {
