@@ -383,7 +383,7 @@ async fn overwrites_wait_for_storage_and_together_for_their_time() {
     file.write_at(4096 * many as u64 + 1, &[5], Durability::Buffered).await.unwrap();
     file.fdatasync().await.unwrap();
     assert_eq!(syncs(), before + 2);
-    assert_eq!(other.getattr(file.inode_id()).await.unwrap().length, 4096 * many as u64 + 2);
+    assert_eq!(cluster.meta.state.lock().unwrap().inodes[&file.inode_id()].length, 4096 * many as u64 + 2);
 
     // O_SYNC: the server answers the first one when all others wait.
     let before = syncs();

@@ -49,9 +49,7 @@ fn connect(path: &Path) -> Result<UnixStream, TakeOverError> {
     // SAFETY: the buffer has the size that the ioctl number encodes.
     let address = match unsafe { rustix::ioctl::ioctl(root, Getter::<ADDRESS_IOCTL, [u8; 64]>::new()) } {
         Err(rustix::io::Errno::NOTTY) => {
-            return Err(TakeOverError::Impossible(
-                "the running mount process offers no handover".into(),
-            ));
+            return Err(TakeOverError::Impossible("the running mount process offers no handover".into()));
         }
         reply => Address::decode(&reply.map_err(io::Error::from)?),
     };

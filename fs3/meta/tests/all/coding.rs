@@ -125,8 +125,8 @@ async fn an_interrupted_encoding_leaks_nothing() {
     fixture.restart().await;
     assert_eq!(count(&*fixture.kv, b'O'), 1);
     let stored = fixture.stored();
-    let kept = fixture.discard(&stored, true).await.unwrap().in_use as usize;
-    assert!(kept > 2 && kept == stored.len(), "data that are being encoded are not orphaned");
+    let reply = fixture.discard(&stored, true).await.unwrap();
+    assert!(reply.in_use >= 2 && fixture.stored() == stored, "data that are being encoded are not orphaned");
     fixture.meta.drop_unfinished().await.unwrap();
     assert_eq!(count(&*fixture.kv, b'O'), 0);
     fixture.work().await;

@@ -37,7 +37,7 @@ async fn a_retry_happens_once(meta: &Meta) -> bool {
     let unlink = append(&mut client);
     let gone = meta.handle(method::UNLINK, &unlink).await.unwrap();
     let gone_again = meta.handle(method::UNLINK, &unlink).await;
-    again == Ok(first) && gone_again == Ok(gone)
+    again == Ok(common::recorded(first)) && gone_again == Ok(common::recorded(gone))
 }
 
 #[tokio::test]
@@ -79,7 +79,7 @@ async fn records_survive_the_server_and_the_store() {
     };
     let kv = Store::open(dir.path(), StoreOptions::default()).unwrap();
     let meta = common::open(kv, Arc::default()).await;
-    assert_eq!(meta.handle(method::CREATE, &request).await, Ok(first));
+    assert_eq!(meta.handle(method::CREATE, &request).await, Ok(common::recorded(first)));
     // Numbers of the earlier server are not given again.
     let old = client.lookup(&meta, ROOT, b"f").await.unwrap();
     let new = client.create(&meta, ROOT, b"g").await.unwrap().inode.unwrap();
@@ -116,7 +116,7 @@ async fn an_older_session_epoch_is_refused() {
     // A retry under the new session is still the same request.
     let mut again = CreateRequest::decode(retry.as_slice()).unwrap();
     again.caller.as_mut().unwrap().session_epoch = 5;
-    assert_eq!(meta.handle(method::CREATE, &again.encode_to_vec()).await, Ok(first));
+    assert_eq!(meta.handle(method::CREATE, &again.encode_to_vec()).await, Ok(common::recorded(first)));
     new.create(&meta, ROOT, b"h").await.unwrap();
     assert_eq!(kind(old.create(&meta, ROOT, b"i").await), ErrorKind::Stale);
     assert_eq!(kind(old.getattr(&meta, ROOT).await), ErrorKind::Stale);

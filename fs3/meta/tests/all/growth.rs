@@ -168,7 +168,11 @@ async fn count_all(shape: Shape, n: usize) -> Vec<Count> {
     batch!(SET_ATTR, i, SetAttrRequest { inode_id: files[i], mode: Some(0o600) });
     batch!(RENAME, i, RenameRequest { parent, name: name("f", i), new_parent: dir, new_name: name("g", i) });
     batch!(UNLINK, i, UnlinkRequest { parent, name: name("g", i) });
-    batch!(UNLINK, i, UnlinkRequest { parent, name: name("n", i) });
+    // Open files go to the trash too.
+    let (session, unlink) =
+        (node.delegate(dir).await, |i| request!(node, UnlinkRequest { parent, name: name("n", i) }));
+    let steps = (0..n).map(|i| step(method::UNLINK, &unlink(i), dir, session)).collect();
+    node.send::<()>(method::BATCH, &request!(node, BatchRequest { steps })).await;
     let ListTrashReply { mut names, .. } = count!(node, LIST_TRASH, ListTrashRequest { inode_id: dir });
     let KeptName { name, removed, .. } = names.pop().unwrap();
     () = count!(

@@ -434,36 +434,34 @@ fn backlink_records(kv: &MemKv) -> usize {
 }
 
 #[tokio::test]
-async fn a_known_file_is_reachable_exactly_while_it_has_a_name_inside() {
+async fn a_file_is_reachable_exactly_while_it_has_a_name_inside() {
     for seed in 0..20 {
         let (mut rng, mut admin) = (ChaCha8Rng::seed_from_u64(seed), Client::root());
         let (kv, meta) = in_memory().await;
         let own = admin.mkdir(&meta, ROOT, b"own").await.unwrap();
         let wandering = admin.mkdir(&meta, own, b"d").await.unwrap();
         let (server, client) = keyed(&meta, own, KeyUsers::All, false);
-        // The entries, and for each whether the key has seen it or its file had been seen when it was made.
-        let mut entries = BTreeMap::<(u64, u8), (u64, bool)>::new();
-        let (mut tracked, mut wandering_in) = (BTreeSet::new(), own);
+        let mut entries = BTreeMap::<(u64, u8), u64>::new();
+        let mut wandering_in = own;
         for _ in 0..150 {
             let mut pick =
                 || (*[ROOT, own, wandering].choose(&mut rng).unwrap(), rng.random_range(b'u'..b'x'));
             let (from, to) = (pick(), pick());
-            let (source, target) =
-                (entries.get(&from).map(|entry| entry.0), entries.get(&to).map(|entry| entry.0));
+            let (source, target) = (entries.get(&from).copied(), entries.get(&to).copied());
             let is_inside = |dir, wandering_in| dir == own || (dir == wandering && wandering_in == own);
             match (rng.random_range(0..6), source) {
                 (_, None) => {
                     let file = admin.create(&meta, from.0, &[from.1]).await.unwrap().inode.unwrap();
-                    entries.insert(from, (file.inode_id, false));
+                    entries.insert(from, file.inode_id);
                 }
                 (0, Some(file)) if target.is_none() => {
                     admin.link(&meta, file, to.0, &[to.1]).await.unwrap();
-                    entries.insert(to, (file, tracked.contains(&file)));
+                    entries.insert(to, file);
                 }
                 (1, Some(file)) if target != source => {
                     admin.rename(&meta, (from.0, &[from.1]), (to.0, &[to.1]), 0).await.unwrap();
                     entries.remove(&from);
-                    entries.insert(to, (file, tracked.contains(&file)));
+                    entries.insert(to, file);
                 }
                 (2, Some(_)) => {
                     admin.unlink(&meta, from.0, &[from.1], false).await.unwrap();
@@ -474,17 +472,13 @@ async fn a_known_file_is_reachable_exactly_while_it_has_a_name_inside() {
                     admin.rename(&meta, (wandering_in, b"d"), (parent, b"d"), 0).await.unwrap();
                     wandering_in = parent;
                 }
-                (_, Some(file)) => {
+                (_, Some(_)) => {
                     let is_found = client.lookup(&server, from.0, &[from.1]).await.is_ok();
                     assert_eq!(is_found, is_inside(from.0, wandering_in), "seed {seed}");
-                    if is_found {
-                        tracked.insert(file);
-                        entries.insert(from, (file, true));
-                    }
                 }
             }
-            for (file, _) in entries.values() {
-                let mut names = entries.iter().filter(|(_, entry)| **entry == (*file, true));
+            for file in entries.values() {
+                let mut names = entries.iter().filter(|(_, entry)| *entry == file);
                 let is_reachable = names.any(|((dir, _), _)| is_inside(*dir, wandering_in));
                 assert_eq!(client.getattr(&server, *file).await.is_ok(), is_reachable, "seed {seed}");
             }

@@ -262,7 +262,7 @@ impl<T: Target> World<T> {
         }
         let (reply, there) = (real.unwrap(), allowed.unwrap());
         let inode = reply.inode.unwrap();
-        assert_eq!(reply.created, there.is_none());
+        assert_eq!(reply.created, there.is_none(), "the server says otherwise whether it created the file");
         assert_eq!(inode.inode_id, there.unwrap_or(inode.inode_id));
         if there.is_none() {
             self.known.push(inode.inode_id);

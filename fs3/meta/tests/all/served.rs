@@ -262,7 +262,7 @@ async fn a_meta_server_serves_and_comes_back() {
     let running =
         serve_with(config(dir.path(), &manager_address), removed.clone(), stop.clone()).await.unwrap();
     let meta = Remote { address: running.addr.to_string(), ..meta };
-    assert_eq!(meta.handle(method::UNLINK, &last.encode_to_vec()).await, Ok(reply));
+    assert_eq!(meta.handle(method::UNLINK, &last.encode_to_vec()).await, Ok(crate::common::recorded(reply)));
     assert_eq!(client.names(&meta, dirs[0], 0).await.unwrap().len(), 18);
     assert_eq!(client.statfs(&meta).await.inodes, 1 + 8 + 160 - 2);
     loop {

@@ -399,6 +399,14 @@ pub async fn call<Q: Message, R: Message + Default>(
     Ok(R::decode(reply.as_slice()).unwrap())
 }
 
+/// The part of a reply to a change that a retry gets too: everything before its trailer.
+pub fn recorded(mut reply: Vec<u8>) -> Vec<u8> {
+    let trailer = ChangeTrailer::decode(&reply[..]).unwrap().encode_to_vec();
+    assert!(reply.ends_with(&trailer));
+    reply.truncate(reply.len() - trailer.len());
+    reply
+}
+
 /// What kind of refusal it is.
 pub fn kind<T: std::fmt::Debug>(result: Result<T, MetaError>) -> ErrorKind {
     result.expect_err("this must be refused").kind()
