@@ -192,7 +192,7 @@ impl SimulatedMount {
         kernel: SimulatedKernel,
         request: &[u8],
     ) -> io::Result<Self> {
-        let core = Arc::new(Core::new(fs, tokio::runtime::Handle::current(), options, true));
+        let core = Arc::new(Core::new(fs, tokio::runtime::Handle::current(), options));
         crate::coherence::connect(&core);
         let ready = |notifier| core.set_notifier(notifier);
         Ok(Self(Simulated::begin(core.clone(), kernel, request, ready)?))
