@@ -156,8 +156,7 @@ pub fn mount(fs: Arc<Fs3>, mountpoint: &Path, options: MountOptions) -> Result<M
         replaces,
     };
     let threads = options.threads.max(1);
-    let has_locks = crate::locks::are_supported(&fs, &runtime);
-    let core = Arc::new(Core::new(fs, runtime, options, has_locks));
+    let core = Arc::new(Core::new(fs, runtime, options));
     crate::coherence::connect(&core);
     core.ranks.start(None);
     let door = core.open_doors(None);
@@ -193,7 +192,7 @@ impl SimulatedMount {
         kernel: SimulatedKernel,
         request: &[u8],
     ) -> io::Result<Self> {
-        let core = Arc::new(Core::new(fs, tokio::runtime::Handle::current(), options, true));
+        let core = Arc::new(Core::new(fs, tokio::runtime::Handle::current(), options));
         crate::coherence::connect(&core);
         let ready = |notifier| core.set_notifier(notifier);
         Ok(Self(Simulated::begin(core.clone(), kernel, request, ready)?))

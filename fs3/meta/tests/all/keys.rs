@@ -74,7 +74,6 @@ fn requests(client: &mut Client, at: Place, own: Place) -> Vec<(u16, bool, Vec<u
     add!(method::GET_ATTR, true, GetAttrRequest { inode_id: file, on_chains: true });
     add!(method::READ_DIR, false, ReadDirRequest { inode_id: dir });
     add!(method::STAT_FS, false, StatFsRequest { inode_id: dir });
-    add!(method::ROOM, false, RoomRequest { inode_id: file });
     add!(method::GET_XATTR, false, GetXattrRequest { inode_id: file, name: attribute() });
     add!(method::LIST_XATTR, false, ListXattrRequest { inode_id: file });
     add!(method::LIST_TRASH, false, ListTrashRequest { inode_id: dir });
@@ -107,7 +106,6 @@ fn requests(client: &mut Client, at: Place, own: Place) -> Vec<(u16, bool, Vec<u
     );
     add!(method::EMPTY_TRASH, true, EmptyTrashRequest { inode_id: dir, names: kept });
     add!(method::HOLD_NAMES, true, HoldNamesRequest { inode_id: dir });
-    add!(method::REMOVE_NAMES, true, RemoveNamesRequest { parent: dir });
     add!(method::OPEN, true, OpenRequest { inode_id: file, write: true });
     add!(method::OPEN, false, OpenRequest { inode_id: file });
     add!(
@@ -176,12 +174,8 @@ async fn a_key_cannot_administer_or_use_another_client() {
     let mut requests = vec![
         (method::ADOPT, adopt.encode_to_vec()),
         (method::SET_QUOTA, SetQuotaRequest { caller: client.next(), quota, remove: false }.encode_to_vec()),
-        (
-            method::LIST_DATA,
-            ListDataRequest { caller: client.same(), after: vec![], removed: true }.encode_to_vec(),
-        ),
     ];
-    let listings = [method::LIST_DATA, method::LIST_FILES, method::LIST_NAMES, method::FIND_REFERENCED];
+    let listings = [method::LIST_FILES, method::LIST_NAMES, method::FIND_REFERENCED];
     for number in listings.into_iter().chain([method::DISCARD, method::EMPTY_TRASH]) {
         requests.push((number, NumbersRequest { caller: client.next() }.encode_to_vec()));
     }
@@ -440,36 +434,34 @@ fn backlink_records(kv: &MemKv) -> usize {
 }
 
 #[tokio::test]
-async fn a_known_file_is_reachable_exactly_while_it_has_a_name_inside() {
+async fn a_file_is_reachable_exactly_while_it_has_a_name_inside() {
     for seed in 0..20 {
         let (mut rng, mut admin) = (ChaCha8Rng::seed_from_u64(seed), Client::root());
         let (kv, meta) = in_memory().await;
         let own = admin.mkdir(&meta, ROOT, b"own").await.unwrap();
         let wandering = admin.mkdir(&meta, own, b"d").await.unwrap();
         let (server, client) = keyed(&meta, own, KeyUsers::All, false);
-        // The entries, and for each whether the key has seen it or its file had been seen when it was made.
-        let mut entries = BTreeMap::<(u64, u8), (u64, bool)>::new();
-        let (mut tracked, mut wandering_in) = (BTreeSet::new(), own);
+        let mut entries = BTreeMap::<(u64, u8), u64>::new();
+        let mut wandering_in = own;
         for _ in 0..150 {
             let mut pick =
                 || (*[ROOT, own, wandering].choose(&mut rng).unwrap(), rng.random_range(b'u'..b'x'));
             let (from, to) = (pick(), pick());
-            let (source, target) =
-                (entries.get(&from).map(|entry| entry.0), entries.get(&to).map(|entry| entry.0));
+            let (source, target) = (entries.get(&from).copied(), entries.get(&to).copied());
             let is_inside = |dir, wandering_in| dir == own || (dir == wandering && wandering_in == own);
             match (rng.random_range(0..6), source) {
                 (_, None) => {
                     let file = admin.create(&meta, from.0, &[from.1]).await.unwrap().inode.unwrap();
-                    entries.insert(from, (file.inode_id, false));
+                    entries.insert(from, file.inode_id);
                 }
                 (0, Some(file)) if target.is_none() => {
                     admin.link(&meta, file, to.0, &[to.1]).await.unwrap();
-                    entries.insert(to, (file, tracked.contains(&file)));
+                    entries.insert(to, file);
                 }
                 (1, Some(file)) if target != source => {
                     admin.rename(&meta, (from.0, &[from.1]), (to.0, &[to.1]), 0).await.unwrap();
                     entries.remove(&from);
-                    entries.insert(to, (file, tracked.contains(&file)));
+                    entries.insert(to, file);
                 }
                 (2, Some(_)) => {
                     admin.unlink(&meta, from.0, &[from.1], false).await.unwrap();
@@ -480,17 +472,13 @@ async fn a_known_file_is_reachable_exactly_while_it_has_a_name_inside() {
                     admin.rename(&meta, (wandering_in, b"d"), (parent, b"d"), 0).await.unwrap();
                     wandering_in = parent;
                 }
-                (_, Some(file)) => {
+                (_, Some(_)) => {
                     let is_found = client.lookup(&server, from.0, &[from.1]).await.is_ok();
                     assert_eq!(is_found, is_inside(from.0, wandering_in), "seed {seed}");
-                    if is_found {
-                        tracked.insert(file);
-                        entries.insert(from, (file, true));
-                    }
                 }
             }
-            for (file, _) in entries.values() {
-                let mut names = entries.iter().filter(|(_, entry)| **entry == (*file, true));
+            for file in entries.values() {
+                let mut names = entries.iter().filter(|(_, entry)| *entry == file);
                 let is_reachable = names.any(|((dir, _), _)| is_inside(*dir, wandering_in));
                 assert_eq!(client.getattr(&server, *file).await.is_ok(), is_reachable, "seed {seed}");
             }
@@ -512,7 +500,7 @@ async fn prefetches_stay_inside_the_directory_of_the_key() {
     let (server, mut client) = keyed(&meta, own.dir, KeyUsers::All, false);
     let (inode_id, prefetch) = (own.dir, vec![ROOT, other.dir, own.file, u64::MAX, inside.dir]);
 
-    let caller = client.same().map(|caller| Caller { leases: true, renews: true, ..caller });
+    let caller = client.same();
     let request = ReadDirRequest { caller, inode_id, prefetch: prefetch.clone(), ..Default::default() };
     let reply: ReadDirReply = call(&server, method::READ_DIR, &request).await.unwrap();
     let listed = reply.prefetched.iter().flat_map(|page| &page.entries).map(|entry| entry.inode_id);

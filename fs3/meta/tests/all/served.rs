@@ -262,7 +262,7 @@ async fn a_meta_server_serves_and_comes_back() {
     let running =
         serve_with(config(dir.path(), &manager_address), removed.clone(), stop.clone()).await.unwrap();
     let meta = Remote { address: running.addr.to_string(), ..meta };
-    assert_eq!(meta.handle(method::UNLINK, &last.encode_to_vec()).await, Ok(reply));
+    assert_eq!(meta.handle(method::UNLINK, &last.encode_to_vec()).await, Ok(crate::common::recorded(reply)));
     assert_eq!(client.names(&meta, dirs[0], 0).await.unwrap().len(), 18);
     assert_eq!(client.statfs(&meta).await.inodes, 1 + 8 + 160 - 2);
     loop {
@@ -287,7 +287,6 @@ async fn a_stop_ends_the_calls_that_wait_for_other_clients() {
     let running = serve_with(config, Arc::new(Removed::default()), stop.clone()).await.unwrap();
     let meta = Remote { net: Client::new(identity("a test")), address: running.addr.to_string() };
     let [mut writer, mut other] = [1, 2].map(|id| Who::new(id, 1, 0));
-    (writer.caller.leases, other.caller.leases) = (true, true);
     let mut poll = WatchRequest { caller: writer.same(), ..Default::default() };
     let file = writer.create(&meta, ROOT, b"file").await.unwrap().inode.unwrap().inode_id;
     let WatchReply { instance, .. } = call(&meta, method::WATCH, &poll).await.unwrap();

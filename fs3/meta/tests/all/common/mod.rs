@@ -3,10 +3,12 @@
 #![allow(unreachable_pub, reason = "a module of tests")]
 
 pub mod kept;
+pub mod live;
 pub mod node;
 pub mod posix;
 
 use firefly_proto::meta::*;
+use firefly_proto::meta_compat;
 use firefly_proto::methods::meta as method;
 use firefly_store::lossy::LossyDisk;
 use firefly_store::{Kv, MemKv, Store, StoreOptions};
@@ -148,7 +150,7 @@ impl Target for Rebooting {
     async fn handle(&self, number: u16, head: &[u8]) -> Result<Vec<u8>, MetaError> {
         loop {
             let (disk, meta) = self.now();
-            match meta.handle(number, head).await {
+            match live::Live(meta).handle(number, head).await {
                 Err(MetaError::Store { .. } | MetaError::Unavailable(_)) if disk.is_off() => {
                     self.reboot().await
                 }
@@ -160,7 +162,7 @@ impl Target for Rebooting {
     async fn work(&self) -> Result<(), MetaError> {
         loop {
             let (disk, meta) = self.now();
-            match Target::work(&meta).await {
+            match live::Live(meta).work().await {
                 Err(_) if disk.is_off() => self.reboot().await,
                 done => return done,
             }
@@ -194,22 +196,7 @@ pub struct Client {
 
 impl Client {
     pub fn new(client_id: u64, channel: u32, uid: u32) -> Self {
-        let caller = Caller {
-            renews: false,
-            fence_serial: 0,
-            client_id,
-            session_epoch: 1,
-            channel,
-            sequence: 0,
-            uid,
-            gid: uid,
-            groups: vec![],
-            trace_id: 0,
-            attempt_epoch: 0,
-            job_id: 0,
-            leases: false,
-            shares: true,
-        };
+        let caller = Caller { client_id, session_epoch: 1, channel, uid, gid: uid, ..meta_compat::caller() };
         Self { caller }
     }
 
@@ -410,6 +397,14 @@ pub async fn call<Q: Message, R: Message + Default>(
 ) -> Result<R, MetaError> {
     let reply = meta.handle(number, &request.encode_to_vec()).await?;
     Ok(R::decode(reply.as_slice()).unwrap())
+}
+
+/// The part of a reply to a change that a retry gets too: everything before its trailer.
+pub fn recorded(mut reply: Vec<u8>) -> Vec<u8> {
+    let trailer = ChangeTrailer::decode(&reply[..]).unwrap().encode_to_vec();
+    assert!(reply.ends_with(&trailer));
+    reply.truncate(reply.len() - trailer.len());
+    reply
 }
 
 /// What kind of refusal it is.
