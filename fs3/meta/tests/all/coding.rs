@@ -1,9 +1,8 @@
 //! Erasure coding: which files are encoded and when, and the release of their chunks.
 
 use crate::clones::{CHUNK, Fixture};
-use crate::common::{ROOT, call, count, kind};
-use firefly_proto::meta::{ByteRanges, Chunks, Coded, InodeReply, SetAttrRequest, SyncRequest};
-use firefly_proto::methods::meta as method;
+use crate::common::{ROOT, count, kind};
+use firefly_proto::meta::{Chunks, Coded, SetAttrRequest};
 use firefly_types::ErrorKind;
 use fs3_core::coding::CODED;
 use fs3_meta::CodingPass;
@@ -177,12 +176,10 @@ async fn a_file_that_was_sized_first_is_encoded_once_its_last_hole_is_filled() {
     let (mut fixture, length) = (Fixture::new().await, 4 * CHUNK as u64);
     let inode_id = fixture.make("file", b"").await;
     fixture.truncate(inode_id, length).await.unwrap();
-    fixture.write(inode_id, 0, &[7; 4 * CHUNK]).await.unwrap();
-    for (end, has_holes, chunks) in [(length - 1, true, 0), (length, false, 4)] {
-        let filled = Some(ByteRanges { bounds: vec![0, end] });
-        let request = SyncRequest { caller: fixture.client.next(), inode_id, filled, ..Default::default() };
-        let reply: InodeReply = call(&fixture.meta, method::SYNC, &request).await.unwrap();
+    for (end, has_holes, chunks) in [(4 * CHUNK - 1, true, 0), (4 * CHUNK, false, 4)] {
+        fixture.write(inode_id, 0, &vec![7; end]).await.unwrap();
+        let inode = fixture.get_attr(inode_id, None).await.unwrap();
         fixture.code().await;
-        assert_eq!((reply.inode.unwrap().has_holes, fixture.coded(inode_id).await.0), (has_holes, chunks));
+        assert_eq!((inode.has_holes, fixture.coded(inode_id).await.0), (has_holes, chunks));
     }
 }

@@ -486,6 +486,8 @@ async fn a_file_is_reachable_exactly_while_it_has_a_name_inside() {
         for (dir, name) in entries.into_keys() {
             admin.unlink(&meta, dir, &[name], false).await.unwrap();
         }
+        admin.unlink(&meta, wandering_in, b"d", true).await.unwrap();
+        admin.unlink(&meta, ROOT, b"own", true).await.unwrap();
         assert_eq!(backlink_records(&kv), 0, "seed {seed}");
     }
 }
