@@ -23,7 +23,7 @@
 //! Creating names in one directory does not conflict: the directory's times are written blindly
 //! beside its inode, its link count is a record of its own, and the totals are counted per lane.
 //!
-//! Only `migrate` knows the records of earlier releases.
+//! Only `migrate` and `schema::migrate` know the records of earlier releases.
 //!
 //! The modules form layers, and none imports from a higher one:
 //!

@@ -22,7 +22,7 @@ fn readers_fetch_each_byte_once_and_see_later_writes() {
         // Reads bypass the read-ahead until the writer's close has arrived. Unlike a mount, a shutdown waits for that.
         let creator = cluster.client().await;
         let mode = OpenMode { write: true, ..OpenMode::default() };
-        let root = fs.stat_path(who, "/", true).await.unwrap().inode_id;
+        let root = fs.resolve(who, b"/", true).await.unwrap().inode_id;
         let (_, file) = creator.create(who, root, b"unchanged", 0o644, true, mode).await.unwrap();
         file.write_at(0, &vec![1; FILE_BYTES], Durability::Buffered).await.unwrap();
         file.close().await.unwrap();

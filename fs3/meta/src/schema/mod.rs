@@ -6,6 +6,7 @@ pub mod codec;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 pub mod keys;
+mod migrate;
 pub mod quota;
 pub mod records;
 pub mod settings;

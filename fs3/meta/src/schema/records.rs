@@ -2,8 +2,8 @@
 //! `migrate` converts the earlier ones.
 
 use super::codec::{Reader, Writer};
+use super::migrate;
 use crate::error::MetaError;
-use crate::migrate;
 use firefly_proto::meta as wire;
 use firefly_types::{ChainId, ClientId, DataId, ErrorKind, Generation, InodeId, WireError};
 use fs3_core::acl::Acl;
