@@ -11,7 +11,7 @@ SUMMARY = ROOT / "docs" / "SUMMARY.md"
 PAGES = sorted(set(SUMMARY.parent.glob("*.md")) - {SUMMARY})
 GENERATED_PAGES = ("cli", "configuration", "metrics", "python-api")
 MAX_PAGES = 60
-MAX_WORDS = 92_136
+MAX_WORDS = 86_000
 
 # What a new user searches for, and the page that must answer under a heading with that term.
 SEARCHES = {
