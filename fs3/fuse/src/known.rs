@@ -11,7 +11,7 @@ use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 
 /// What the kernel compares to see whether its pages are good.
@@ -211,9 +211,14 @@ impl Known {
 
     /// A directory that is gone, as programs that still have it open see it.
     pub(crate) fn removed_directory(&self, id: u64) -> Option<Inode> {
-        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let told = entries.get(&id)?.directory.as_deref()?;
-        Some(Inode { nlink: 0, lease_ms: 0, ..told.clone() })
+        let mut entries = lock(&self.entries);
+        let told = entries.get_mut(&id)?.directory.as_deref_mut()?;
+        // The server has forgotten the time of the removal, so the first call after it stands in.
+        if std::mem::take(&mut told.nlink) > 0 {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            told.ctime = Some(Time { seconds: now.as_secs().cast_signed(), nanos: now.subsec_nanos() });
+        }
+        Some(Inode { lease_ms: 0, ..told.clone() })
     }
 
     /// The kernel is to ask for the attributes. Whether it has to hear that: once for all that it was told before.

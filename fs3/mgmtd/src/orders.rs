@@ -122,7 +122,7 @@ impl ManagerState {
             return refuse(
                 ErrorKind::Conflict,
                 format!(
-                    "{id} still holds {} targets: move them first with `ff fs node drain {id}`",
+                    "{id} still holds {} targets: move them first with `ff fs disk drain {id}`",
                     held.len()
                 ),
             );

@@ -84,7 +84,7 @@ class Run:
     """A training run, as returned by `start`.
 
     plan      the plan, with `dp` and `seed` resolved
-    steps     the number of completed steps, including those before a restart
+    steps     the number of steps before the current batch, including those before a restart
     mesh      a `DeviceMesh` with `dp`, and `pp` and `tp` if the plan has them
     experts   the `dp` ranks as (`replicas`, `ep`), if the plan has `ep`
     parts     the modules that this rank computes: the models, or its pipeline stages

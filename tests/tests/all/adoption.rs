@@ -124,7 +124,7 @@ fn a_login_needs_one_command_and_survives_a_failover() {
 
     // The last digits identify the servers.
     site.user(&format!("sed 's/.\\{{8\\}}$/00000000/' token | {printed}")).fails(1, "cannot log in");
-    site.user(&format!("cut -d_ -f1,2 token | {printed}")).fails(1, "incomplete");
+    site.user(&format!("cut -d_ -f1,2 token | {printed}")).fails(1, "the token lacks the key of its cluster");
     site.user(printed).fails(1, "no token was given");
     site.admin(&format!("{printed} < token")).fails(1, "already has a cluster's secret");
     assert_eq!(site.user("ls -A home").ok(), "");

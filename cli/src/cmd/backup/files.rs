@@ -329,7 +329,7 @@ pub(super) async fn restore(args: RestoreArgs, global: &Global) -> Result<()> {
             );
         }
         for parent in &report.private_parents {
-            text += &format!("\ncreated {} with mode 0700; use chmod to share it", visible(parent));
+            text += &format!("\ncreated fs3:/{} with mode 0700; use chmod to share it", visible(parent));
         }
         for change in &report.changed_settings {
             text += &format!("\nchanged {}", visible(change));

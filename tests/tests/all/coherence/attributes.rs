@@ -236,6 +236,8 @@ fn an_open_directory_that_was_removed_or_replaced_is_empty_and_has_no_links() {
                 }
                 fs::create_dir(here.join("folder")).unwrap();
                 let open = File::open(here.join("folder")).unwrap();
+                let ctime = || open.metadata().map(|found| (found.ctime(), found.ctime_nsec())).unwrap();
+                let before = ctime();
                 match way {
                     "removed" => fs::remove_dir(remover.join("folder")).unwrap(),
                     _ => {
@@ -246,6 +248,7 @@ fn an_open_directory_that_was_removed_or_replaced_is_empty_and_has_no_links() {
                 let what = format!("{way}, {}", if remover == here { "here" } else { "elsewhere" });
                 let found = open.metadata().unwrap_or_else(|error| panic!("{what}: {error}"));
                 assert_eq!(found.nlink(), 0, "{what}");
+                assert!(ctime() > before && ctime() == (found.ctime(), found.ctime_nsec()), "{what}");
                 let inside = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&open));
                 let listed = fs::read_dir(inside).unwrap_or_else(|error| panic!("{what}: {error}"));
                 assert_eq!(listed.count(), 0, "{what}");
