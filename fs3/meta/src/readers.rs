@@ -41,6 +41,8 @@ struct State {
     turned: Nanos,
     /// Files that a running transaction is removing, and how many such there are.
     going: HashMap<InodeId, u32>,
+    /// The holders of delegations that a running lookup has made flush, once for each lookup.
+    flushed: Vec<ClientId>,
 }
 
 impl State {
@@ -108,9 +110,26 @@ impl Readers {
         state.found[0].insert(id);
     }
 
+    /// For a lookup that makes `holder` flush. Until it ends, it may find any file of the holder's directory.
+    pub(crate) fn begin_lookup(&self, holder: ClientId) -> RunningLookup<'_> {
+        self.lock().flushed.push(holder);
+        RunningLookup(self, holder)
+    }
+
     /// For a transaction that may remove files.
     pub(crate) fn leaving(self: &Arc<Self>, now: Nanos) -> Leaving {
         Leaving { readers: self.clone(), now, going: Vec::new() }
+    }
+}
+
+pub(crate) struct RunningLookup<'a>(&'a Readers, ClientId);
+
+impl Drop for RunningLookup<'_> {
+    fn drop(&mut self) {
+        let flushed = &mut self.0.lock().flushed;
+        if let Some(at) = flushed.iter().position(|holder| *holder == self.1) {
+            flushed.swap_remove(at);
+        }
     }
 }
 
@@ -132,7 +151,9 @@ impl Leaving {
 
     /// Whether another client may have the file open without a session, or may be about to open it.
     pub(crate) fn has_other_readers(&self, client: ClientId, id: InodeId) -> bool {
-        let was_found = self.was_found(id);
+        // In this order, because a lookup records its file before it ends.
+        let may_be_found = self.readers.lock().flushed.contains(&client);
+        let was_found = may_be_found || self.was_found(id);
         let state = self.readers.lock();
         let mut readers = [&state.young, &state.old].into_iter().filter_map(|half| half.get(&id));
         was_found || self.now < self.readers.unknown_until || readers.any(|reader| *reader != Some(client))
@@ -184,6 +205,9 @@ mod tests {
         let at = |seconds| Nanos::ZERO.after(Duration::from_secs(seconds));
         readers.enter(ClientId(1), FILE, at(4)).now_or_never().unwrap();
         let has_others = |client| readers.leaving(at(4)).has_other_readers(ClientId(client), FILE);
+        let lookup = readers.begin_lookup(ClientId(1));
+        assert!(has_others(1));
+        drop(lookup);
         assert_eq!([has_others(1), has_others(2)], [false, true]);
         assert!(readers.leaving(at(4)).may_go(InodeId(8)));
         for held in [4, 6, 9] {

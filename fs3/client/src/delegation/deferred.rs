@@ -317,7 +317,9 @@ impl Delegations {
         edit.set_entry(new_name, Slot::Entry(id, kind));
         edit.swap_directories();
         edit.set_entry(name, Slot::Absent);
-        edit.set_unshared(id);
+        if !dirs.is_observed(new_parent) {
+            edit.set_unshared(id);
+        }
         let request =
             rename_request(self.connection.step_caller(who), (parent, name), (new_parent, new_name), flags);
         let request = BatchStep {

@@ -85,9 +85,9 @@ impl Directories {
         self.observed.contains_key(&id)
     }
 
-    /// From this time on, no other node can have found an entry of the directory. It may be in the future.
+    /// From this time on, the server knows every entry that another node has found in the directory. It may be in the future.
     pub(super) fn alone_since(&self, id: u64, held: Held) -> Nanos {
-        self.observed.get(&id).map_or(Nanos::ZERO, |at| at.after(RECALL_BACKOFF)).max(held.removes_from)
+        self.observed.get(&id).map_or(held.removes_from, |at| held.removes_from.max(*at))
     }
 
     /// Whether no other node has ever used the directory.

@@ -14,6 +14,9 @@ use firefly_proto::methods::meta as method;
 /// The server's limit for one request.
 const MAX_INODES: usize = 1024;
 
+/// The limit in a directory that another node has read, because its next read ends the answer.
+const MAX_OBSERVED_INODES: usize = 32;
+
 /// Whether other nodes can reach the inode only through the directory that `edit` changes.
 pub(super) fn is_unshared(dirs: &Directories, edit: &Edit<'_>, held: Held, id: u64) -> bool {
     let dir = edit.dir.inode_id;
@@ -46,6 +49,7 @@ impl Delegations {
     /// Those of the `limit` entries from `name` on that a new answer could make removable.
     fn unchecked(&self, dir: u64, name: &[u8], limit: usize) -> Vec<u64> {
         let dirs = &mut *self.lock();
+        let limit = if dirs.is_observed(dir) { limit.min(MAX_OBSERVED_INODES) } else { limit };
         let since = self.held(dirs, dir).map(|held| dirs.alone_since(dir, held));
         since.map_or(Vec::new(), |since| self.cache.unchecked_entries((dir, name), limit, since))
     }

@@ -54,7 +54,7 @@ impl Meta {
             _ => {}
         }
         let has_others = self.recaller.has_others(caller.client);
-        let mut looked = Writers::new();
+        let (mut looked, mut lookups) = (Writers::new(), Vec::new());
         loop {
             let (reply, mut writers) = match self.answer(caller, question, has_others).await {
                 Err(MetaError::Small(id)) => {
@@ -94,6 +94,10 @@ impl Meta {
                     }
                     _ => return reply,
                 }
+            }
+            if matches!(question, Question::Lookup { .. }) {
+                let holders = writers.iter().filter(|(_, inode)| inode.kind() == wire::InodeKind::Directory);
+                lookups.extend(holders.map(|(holder, _)| self.readers.begin_lookup(*holder)));
             }
             let may_write = matches!(question, Question::GetAttr { settled: true, read_only: false, .. });
             if !self.recaller.flush_writers(&writers, may_write).await {
