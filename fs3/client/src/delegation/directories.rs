@@ -87,7 +87,9 @@ impl Directories {
 
     /// From this time on, the server knows every entry that another node has found in the directory. It may be in the future.
     pub(super) fn alone_since(&self, id: u64, held: Held) -> Nanos {
-        self.observed.get(&id).map_or(held.removes_from, |at| held.removes_from.max(*at))
+        self.observed
+            .get(&id)
+            .map_or(held.removes_from, |at| held.removes_from.max(at.after(Duration::from_nanos(1))))
     }
 
     /// Whether no other node has ever used the directory.
