@@ -24,6 +24,7 @@ use crate::rename_race::RenameRaces;
 use crate::ring_listener::Rings;
 use crate::snapshot_nodes::SnapshotNodes;
 use crate::stale_retry::StaleRetries;
+use crate::truncations::Truncations;
 use firefly_types::costs::{Cost, count};
 use firefly_types::key::KeyUsers;
 use fs3_client::{CallingThread, Fs3, InodeKind, NewNode, OpenMode, Source, WriteBuffer};
@@ -64,6 +65,7 @@ pub(crate) struct Core {
     /// The truncations, `fallocate` and `copy_file_range` calls. During one, the kernel may discard the size in a reply
     /// and report its own, which lacks other nodes' writes. So `getattr` waits for them.
     pub(crate) resizes: InFlight,
+    pub(crate) truncations: Truncations,
     pub(crate) snapshot_nodes: SnapshotNodes,
     pub(crate) stale_retries: StaleRetries,
     pub(crate) rings: Rings,
@@ -96,6 +98,7 @@ impl Core {
             contention: Contention::default(),
             rename_races: RenameRaces::default(),
             resizes: InFlight::default(),
+            truncations: Truncations::default(),
             snapshot_nodes: SnapshotNodes::default(),
             stale_retries: StaleRetries::default(),
             rings: Rings::default(),
@@ -480,6 +483,7 @@ impl Core {
             Operation::Write(write) => self.start_write(request, write.map(Source::Borrowed)),
             Operation::Flush { fh, owner } => {
                 let (file, reply) = (file(fh)?, ReplyEmpty::to(request));
+                self.truncations.note_request(id, Caller::of(request).thread());
                 self.run_here(async move { core.flush(&file, owner, reply).await });
                 // Otherwise a program that ends during an outage would wait once for each of its files.
                 if !self.fs.is_connected()
@@ -661,10 +665,12 @@ impl Core {
                 }
                 let read = async {
                     core.mappings.merged(id).await;
-                    match fills_page_cache {
-                        true => core.read_pages(&file, (offset, size), direct, reply).await,
-                        false => core.read(&file, offset, size, direct, reply).await,
+                    if !fills_page_cache {
+                        return core.read(&file, offset, size, direct, reply).await;
                     }
+                    let thread = Caller::of(&request).thread();
+                    core.truncations.wait(id, thread, offset.saturating_add(size.into())).await;
+                    core.read_pages(&file, (offset, size), direct, reply).await
                 };
                 unless_cancelled(&request, pin!(read)).await;
             });

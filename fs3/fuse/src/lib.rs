@@ -54,6 +54,7 @@ mod shared_memory;
 mod snapshot_nodes;
 mod snapshots;
 mod stale_retry;
+mod truncations;
 
 pub use handover::{TakeOverError, take_over};
 pub use jobs::JobChanges;

@@ -215,7 +215,11 @@ impl Core {
         let asked = self.fs.asking();
         let _resize = change.length.map(|_| self.resizes.begin(id));
         let changing = self.changing(id);
+        let shrinks = change.length.filter(|length| self.known.pages.may_exceed(id, *length));
+        let record = || shrinks.map(|length| self.truncations.record(id, caller.thread(), length));
+        record();
         let changed = self.fs.setattr(&caller.credentials(&self.fs), id, &change).await;
+        record();
         drop(changing);
         self.changed_here();
         if change.length.is_some() {
