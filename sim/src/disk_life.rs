@@ -348,7 +348,8 @@ impl World {
         if new
             .complete()
             .any(|t| matches!(old.state_of(t), Some(PublicState::Waiting | PublicState::Offline)))
-            && old.in_state(PublicState::Serving).next().is_none()
+            // One published table can hold both the loss of the last replica and the restart.
+            && old.in_state(PublicState::Serving).all(|lost| new.complete().all(|t| t != lost))
         {
             self.reach("chains restarted from a replica that had left");
             (0..CHUNKS).for_each(|index| self.truth.waive_if_unacknowledged(chunk(new.id, index)));

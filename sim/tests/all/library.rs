@@ -42,6 +42,8 @@ fn a_command_repeats_its_library_runs() {
 
 #[test]
 fn the_injected_bug_in_the_shipped_client_is_found() {
-    let violation = (0..500).find_map(|seed| simulate(seed, Some(Bug::UnverifiedLibrary)).violation);
-    assert!(violation.expect("a violation").rule.starts_with("a read returns"));
+    let found =
+        (0..500).find_map(|seed| Some((seed, simulate(seed, Some(Bug::UnverifiedLibrary)).violation?)));
+    let (seed, violation) = found.expect("a violation");
+    assert!(violation.rule.starts_with("a read returns"), "seed {seed}: {violation:?}");
 }
