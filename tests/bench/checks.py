@@ -25,15 +25,20 @@ class Timer:
     """Adds up the CPU time of the functions that it wraps."""
 
     seconds = 0.0
+    is_running = False
 
     def wrap(self, owner: Any, name: str, sign: int = 1) -> None:
         function: Callable[..., Any] = getattr(owner, name)
 
         def timed(*args: Any, **kwargs: Any) -> Any:
-            began = time.thread_time()
+            # A call from another wrapped function is counted there.
+            if self.is_running and sign > 0:
+                return function(*args, **kwargs)
+            began, outer, self.is_running = time.thread_time(), self.is_running, sign > 0
             try:
                 return function(*args, **kwargs)
             finally:
+                self.is_running = outer
                 self.seconds += sign * (time.thread_time() - began)
 
         vars(timed).update(vars(function))

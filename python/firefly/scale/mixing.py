@@ -102,13 +102,14 @@ class Mixing:
                 self._states[each] = _State(in_order=True)
             self.resume()
 
-    def pause(self, arguments: Any = ()) -> None:
+    def pause(self, arguments: Any = None) -> None:
         """Examines a model's arguments, and gives all tensors their own class until `resume`."""
         _set_class(self._states, torch.Tensor)
-        given = [each for each in tensors(arguments) if each.ndim and each in self._states]
+        found = [] if arguments is None else list(tensors(arguments))
+        given = [each for each in found if each.ndim and each in self._states]
         if any(map(self._is_mixed, given)):
             self._problem = "the loop computes the model's input for one sample from other samples, as mixup does"
-        self._note_noise(tensors(arguments))
+        self._note_noise(found)
         if self.parts:
             self.parts.enter_model(next((len(each) for each in given if self._states[each].is_part), None))
 
