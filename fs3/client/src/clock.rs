@@ -25,7 +25,7 @@ pub(crate) fn sort_key(time: &Time) -> fs3_core::access::Time {
 }
 
 /// The time for file timestamps.
-pub(crate) fn wall_time() -> Time {
+pub fn wall_time() -> Time {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Time { seconds: since.as_secs() as i64, nanos: since.subsec_nanos() }
 }

@@ -69,6 +69,7 @@ use fs3_chunks::{chunkio, coding, lanes, options, parallel, retry, stats};
 
 pub use access::Credentials;
 pub use capacity::space::StatFs;
+pub use clock::wall_time;
 pub use data::overwrite::WriteStart;
 pub use delegation::fence::CallingThread;
 #[doc(hidden)]

@@ -483,7 +483,6 @@ impl Core {
             Operation::Write(write) => self.start_write(request, write.map(Source::Borrowed)),
             Operation::Flush { fh, owner } => {
                 let (file, reply) = (file(fh)?, ReplyEmpty::to(request));
-                self.truncations.note_request(id, Caller::of(request).thread());
                 self.run_here(async move { core.flush(&file, owner, reply).await });
                 // Otherwise a program that ends during an outage would wait once for each of its files.
                 if !self.fs.is_connected()
@@ -624,6 +623,7 @@ impl Core {
             return self.snapshot_nodes.forget(node, lookups);
         }
         self.locations.forget(node.0, lookups);
+        self.truncations.forget(node.0);
         self.known.pages.forget(node.unalias().unwrap_or(node).0);
     }
 
@@ -665,12 +665,10 @@ impl Core {
                 }
                 let read = async {
                     core.mappings.merged(id).await;
-                    if !fills_page_cache {
-                        return core.read(&file, offset, size, direct, reply).await;
+                    match fills_page_cache {
+                        true => core.read_pages(&file, (offset, size), direct, reply).await,
+                        false => core.read(&file, offset, size, direct, reply).await,
                     }
-                    let thread = Caller::of(&request).thread();
-                    core.truncations.wait(id, thread, offset.saturating_add(size.into())).await;
-                    core.read_pages(&file, (offset, size), direct, reply).await
                 };
                 unless_cancelled(&request, pin!(read)).await;
             });

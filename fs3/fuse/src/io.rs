@@ -11,7 +11,7 @@ use crate::kernel::{
 use crate::known::{Name, hash};
 use crate::outage::not_fenced;
 use crate::stale_retry::Intent;
-use fs3_client::{Credentials, Durability, File, FsError, Inode, SetAttr, Source};
+use fs3_client::{Credentials, Data, Durability, File, FsError, Inode, SetAttr, Source};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -68,15 +68,24 @@ pub(crate) async fn lseek(file: &File, offset: i64, whence: i32, reply: ReplyLse
     }
 }
 
+pub(crate) fn reply_read(
+    file: &File,
+    (offset, size): (u64, u32),
+    read: Result<[Data; 2], FsError>,
+    reply: ReplyData,
+) {
+    match read {
+        Ok([first, second]) => reply.parts([&first, &second]),
+        Err(error) => {
+            tracing::warn!(inode = file.inode_id(), offset, size, %error, "read failed");
+            reply.error(errno(&error));
+        }
+    }
+}
+
 impl Core {
     pub(crate) async fn read(&self, file: &File, offset: u64, size: u32, direct: bool, reply: ReplyData) {
-        match file.read_parts(offset, size as usize, direct).await {
-            Ok([first, second]) => reply.parts([&first, &second]),
-            Err(error) => {
-                tracing::warn!(inode = file.inode_id(), offset, size, %error, "read failed");
-                reply.error(errno(&error));
-            }
-        }
+        reply_read(file, (offset, size), file.read_parts(offset, size as usize, direct).await, reply);
     }
 
     /// Flags of an opened file, and what the kernel must forget first.

@@ -6,12 +6,12 @@
 
 use crate::page_cache::PageCache;
 use firefly_types::lock;
-use fs3_client::{Inode, InodeKind, Time};
+use fs3_client::{Inode, InodeKind, Time, wall_time};
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// What the kernel compares to see whether its pages are good.
@@ -215,8 +215,7 @@ impl Known {
         let told = entries.get_mut(&id)?.directory.as_deref_mut()?;
         // The server has forgotten the time of the removal, so the first call after it stands in.
         if std::mem::take(&mut told.nlink) > 0 {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            told.ctime = Some(Time { seconds: now.as_secs().cast_signed(), nanos: now.subsec_nanos() });
+            told.ctime = Some(wall_time());
         }
         Some(Inode { lease_ms: 0, ..told.clone() })
     }

@@ -2,11 +2,11 @@
 //!
 //! [`crate::mappings`] has the state, and [`File::merge`] stores the changed bytes.
 
-use crate::attr::errno;
 use crate::fs::Core;
 use crate::handles::Opened;
+use crate::io::reply_read;
 use crate::kernel::{Errno, FileHandle, ReplyData, ReplyWrite};
-use fs3_client::File;
+use fs3_client::{Data, File};
 use std::sync::{Arc, LazyLock};
 
 /// The memory for the originals of all files. Beyond it, the kernel must drop pages.
@@ -26,21 +26,23 @@ impl Core {
         if self.mappings.is_mappable(id) && !file.is_leased() && !self.contention.contains(id) {
             let _ = file.revalidate().await;
         }
-        if !self.mappings.begin_read(file, offset..offset.saturating_add(size.into())) {
-            return self.read(file, offset, size, direct, reply).await;
+        let is_tracked = self.mappings.begin_read(file, offset..offset.saturating_add(size.into()));
+        let read = if is_tracked {
+            self.contention.mark(id);
+            let data = file.read_at(offset, size as usize, direct).await;
+            data.inspect(|data| self.mappings.track(id, offset, size as usize, data))
+                .map(|data| [data, Data::Owned(Vec::new())])
+        } else {
+            file.read_parts(offset, size as usize, direct).await
+        };
+        let length = read.as_ref().map_or(size.into(), |[first, second]| (first.len() + second.len()) as u64);
+        if length < size.into()
+            && let Err(error) = self.wait_for_truncation(file, offset + length).await
+        {
+            return reply.error(error);
         }
-        self.contention.mark(id);
-        match file.read_at(offset, size as usize, direct).await {
-            Ok(data) => {
-                self.mappings.track(id, offset, size as usize, &data);
-                reply.data(&data);
-            }
-            Err(error) => {
-                tracing::warn!(inode = id, offset, size, %error, "read failed");
-                reply.error(errno(&error));
-            }
-        }
-        if let Some(largest) = self.mappings.excess(*MAX_ORIGINAL_BYTES) {
+        reply_read(file, (offset, size), read, reply);
+        if is_tracked && let Some(largest) = self.mappings.excess(*MAX_ORIGINAL_BYTES) {
             tokio::spawn(self.clone().drop_tracked_pages(largest));
         }
     }

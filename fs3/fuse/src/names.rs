@@ -215,11 +215,12 @@ impl Core {
         let asked = self.fs.asking();
         let _resize = change.length.map(|_| self.resizes.begin(id));
         let changing = self.changing(id);
-        let shrinks = change.length.filter(|length| self.known.pages.may_exceed(id, *length));
-        let record = || shrinks.map(|length| self.truncations.record(id, caller.thread(), length));
-        record();
+        // An alias is another inode to the kernel, and has no pages.
+        let truncating = (change.length.is_some() && !caller.is_alias()).then(|| self.truncations.begin(id));
         let changed = self.fs.setattr(&caller.credentials(&self.fs), id, &change).await;
-        record();
+        if let (Some(truncating), Ok(inode)) = (truncating, &changed) {
+            truncating.succeeded(inode);
+        }
         drop(changing);
         self.changed_here();
         if change.length.is_some() {

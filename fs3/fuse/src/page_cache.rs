@@ -163,11 +163,6 @@ impl PageCache {
         self.with(id, |file| file.refresh_lock.get_or_insert_default().clone())
     }
 
-    /// Whether the kernel may read the file into its cache, and have a larger size for it.
-    pub(crate) fn may_exceed(&self, id: u64, length: u64) -> bool {
-        self.with(id, |file| file.max_size > length).unwrap_or(false)
-    }
-
     /// False: a newer reply has reported a smaller size.
     pub(crate) fn may_raise_size(&self, inode: &Inode) -> bool {
         self.with(inode.inode_id, |file| inode.version >= file.newest || inode.length <= file.max_size)

@@ -1,51 +1,117 @@
 //! Truncations on this node that the kernel may not have applied yet.
 //!
 //! The kernel lowers a file's size only when the truncating thread runs again, and takes no other size until then. It fills
-//! a short read with zeros, which another thread would get as data up to the old size. So such reads wait for that thread.
+//! a short read with zeros, which another thread would get as data up to the old size. So the reply to such a read waits
+//! until the kernel shows the truncation.
 
+use crate::attr::generation;
+use crate::fs::Core;
+use crate::kernel::{Errno, INodeNo};
 use crate::page_cache::REPLY_DELIVERY_TIMEOUT;
 use firefly_types::lock;
+use fs3_client::{File, Inode};
 use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+/// The kernel sends no message when the thread has run.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-struct Truncation {
-    thread: u32,
-    length: u64,
-    until: Instant,
+/// Asking the kernel opens the mount's root, which waits during an outage.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A truncation that waits for the read's locked pages would otherwise never end.
+const MAX_WAIT: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Copy, PartialEq)]
+enum Truncation {
+    Running,
+    /// The kernel takes the change time together with the size.
+    Replied {
+        at: Instant,
+        change_time: (i64, u32),
+    },
 }
 
 #[derive(Default)]
 pub(crate) struct Truncations(Mutex<HashMap<u64, Truncation>>);
 
+/// A running truncation. Unless it has succeeded, dropping it ends the record.
+pub(crate) struct Truncating<'a>(&'a Truncations, u64);
+
 impl Truncations {
-    /// Call it before the truncation, and again before its reply.
-    pub(crate) fn record(&self, inode: u64, thread: u32, length: u64) {
-        let (mut all, now) = (lock(&self.0), Instant::now());
-        all.retain(|_, truncation| truncation.until > now);
-        all.insert(inode, Truncation { thread, length, until: now + REPLY_DELIVERY_TIMEOUT });
+    /// The kernel runs one truncation of a file at a time, so it has applied the previous one.
+    pub(crate) fn begin(&self, id: u64) -> Truncating<'_> {
+        lock(&self.0).insert(id, Truncation::Running);
+        Truncating(self, id)
     }
 
-    /// Another request of the truncating thread shows that the kernel has the new size.
-    pub(crate) fn note_request(&self, inode: u64, thread: u32) {
+    /// Records that the kernel has evicted the inode.
+    pub(crate) fn forget(&self, id: u64) {
+        lock(&self.0).remove(&id);
+    }
+
+    fn get(&self, id: u64) -> Option<Truncation> {
+        lock(&self.0).get(&id).copied()
+    }
+
+    /// Leaves a later truncation alone.
+    fn end(&self, id: u64, truncation: Truncation) {
         let mut all = lock(&self.0);
-        if all.get(&inode).is_some_and(|truncation| truncation.thread == thread) {
-            all.remove(&inode);
+        if all.get(&id) == Some(&truncation) {
+            all.remove(&id);
         }
     }
+}
 
-    /// Waits before a read into the page cache that ends at `end`.
-    pub(crate) async fn wait(&self, inode: u64, thread: u32, end: u64) {
-        self.note_request(inode, thread);
-        let is_pending =
-            |truncation: &Truncation| truncation.length < end && Instant::now() < truncation.until;
-        // A truncation may wait for the locked pages, so a stream of them must not extend the wait.
-        let deadline = Instant::now() + REPLY_DELIVERY_TIMEOUT;
-        while lock(&self.0).get(&inode).is_some_and(is_pending) && Instant::now() < deadline {
-            tokio::time::sleep(POLL_INTERVAL).await;
+impl Truncating<'_> {
+    /// Call it before the reply.
+    pub(crate) fn succeeded(self, inode: &Inode) {
+        let change_time = inode.ctime.map_or((0, 0), |time| (time.seconds, time.nanos));
+        lock(&self.0.0).insert(self.1, Truncation::Replied { at: Instant::now(), change_time });
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for Truncating<'_> {
+    fn drop(&mut self) {
+        self.0.end(self.1, Truncation::Running);
+    }
+}
+
+impl Core {
+    /// Waits before the reply to a short read into the page cache, whose data ends at `end`.
+    pub(crate) async fn wait_for_truncation(&self, file: &File, end: u64) -> Result<(), Errno> {
+        let (id, deadline) = (file.inode_id(), Instant::now() + MAX_WAIT);
+        while let Some(truncation) = self.truncations.get(id) {
+            let query = async {
+                let (node, generation) = (INodeNo(id), generation(&file.attributes()));
+                self.locations.mount_point()?.cached_attributes(node, generation).await.ok()
+            };
+            let Ok(Some(cached)) = timeout(QUERY_TIMEOUT, query).await else {
+                // A detached or replaced mount cannot ask, so it gives the thread time to run.
+                let from = if let Truncation::Replied { at, .. } = truncation { at } else { Instant::now() };
+                sleep_until(from + REPLY_DELIVERY_TIMEOUT).await;
+                break;
+            };
+            let shown = (cached.stx_ctime.tv_sec, cached.stx_ctime.tv_nsec);
+            if matches!(truncation, Truncation::Replied { change_time, .. } if shown >= change_time) {
+                self.truncations.end(id, truncation);
+                break;
+            }
+            if cached.stx_size <= end {
+                break;
+            }
+            if Instant::now() > deadline {
+                tracing::warn!(
+                    inode = id,
+                    "read failed, because a truncation of its file on this node has not finished"
+                );
+                return Err(Errno::EIO);
+            }
+            sleep(POLL_INTERVAL).await;
         }
+        Ok(())
     }
 }

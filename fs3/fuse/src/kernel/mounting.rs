@@ -2,7 +2,7 @@
 
 use super::channel::Channel;
 use super::types::{Generation, INodeNo};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxFlags, statx};
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, fsconfig_create,
     fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, move_mount, open_tree, unmount,
@@ -89,11 +89,20 @@ impl MountPoint {
         .await
     }
 
+    /// The attributes that the kernel has now, without a request for them.
+    pub(crate) async fn cached_attributes(&self, node: INodeNo, generation: Generation) -> io::Result<Statx> {
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        self.with_root(move |root| {
+            Ok(statx(open_by_handle(&root, node, generation)?, "", flags, StatxFlags::BASIC_STATS)?)
+        })
+        .await
+    }
+
     /// Runs `calls` on the mount's root, in a new thread that gives up the process's descriptors.
-    async fn with_root(
+    async fn with_root<T: Send + 'static>(
         &self,
-        calls: impl FnOnce(OwnedFd) -> io::Result<()> + Send + 'static,
-    ) -> io::Result<()> {
+        calls: impl FnOnce(OwnedFd) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
         let this = self.clone();
         let thread =
             move || std::thread::Builder::new().spawn(move || calls(this.root()?))?.join().expect("no panic");
