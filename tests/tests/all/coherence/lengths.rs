@@ -1,6 +1,6 @@
 //! Coherence of file lengths: appends and truncations from two nodes.
 
-use super::{assert_holds, assert_same, bytes, on_two_nodes, with_nodes};
+use super::{assert_holds, assert_same, bytes, on_two_nodes, program, with_nodes};
 use firefly_tests::eventually;
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
@@ -294,4 +294,9 @@ fn preallocation_never_overwrites_another_nodes_writes() {
             assert_holds(&here.join(&name), &expected);
         }
     });
+}
+
+#[test]
+fn a_read_beside_a_delayed_local_truncation_returns_no_zeros() {
+    on_two_nodes(|here, _| drop(program("read_beside_a_delayed_truncation", &[here]).ok()));
 }

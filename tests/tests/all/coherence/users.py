@@ -11,6 +11,7 @@ import pickle
 import shutil
 import sqlite3
 import sys
+import time
 
 
 def expect(found, wanted, what: str) -> None:
@@ -122,6 +123,37 @@ def truncate_without_privileges(path: str, length: str) -> None:
     os.setresuid(1000, 1000, 1000)
     os.ftruncate(file, int(length))
     expect(os.fstat(file).st_size, int(length), "length")
+
+
+def read_beside_a_delayed_truncation(directory: str) -> None:
+    """The kernel applies a truncation when its thread runs again, which a real-time process on its CPU delays."""
+    path, content = f"{directory}/shrinks", b"x" * 10_000
+    with open(path, "wb") as file:
+        file.write(content)
+        os.fsync(file.fileno())
+    reader, (*others, occupied) = os.open(path, os.O_RDONLY), os.sched_getaffinity(0)
+    os.posix_fadvise(reader, 0, 0, os.POSIX_FADV_DONTNEED)
+    writer, (started, start) = os.open(path, os.O_WRONLY), os.pipe()
+    if os.fork() == 0:
+        os.sched_setaffinity(0, [occupied])
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+        if os.fork() == 0:
+            # This runs as soon as the parent waits for the mount.
+            os.write(start, b"1")
+            end = time.monotonic() + 0.8
+            while time.monotonic() < end:
+                pass
+        else:
+            os.ftruncate(writer, 100)
+            os.wait()
+        os._exit(0)
+    os.sched_setaffinity(0, others or [occupied])
+    os.read(started, 1)
+    time.sleep(0.15)
+    found = os.pread(reader, len(content), 0)
+    expect(os.wait()[1], 0, "status of the truncation")
+    expect(found.count(0), 0, "zeros that nobody wrote")
+    expect(os.pread(reader, len(content), 0), content[:100], "content after the truncation")
 
 
 if __name__ == "__main__":
