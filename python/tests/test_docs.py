@@ -11,7 +11,7 @@ SUMMARY = ROOT / "docs" / "SUMMARY.md"
 PAGES = sorted(set(SUMMARY.parent.glob("*.md")) - {SUMMARY})
 GENERATED_PAGES = ("cli", "configuration", "metrics", "python-api")
 MAX_PAGES = 60
-MAX_WORDS = 86_000
+MAX_WORDS = 80_000
 
 # What a new user searches for, and the page that must answer under a heading with that term.
 SEARCHES = {
@@ -60,7 +60,7 @@ def write(path: Path, text: str) -> Path:
 
 
 def test_links_resolve() -> None:
-    assert list(manual.broken_links([*ROOT.glob("*.md"), SUMMARY, *PAGES])) == []
+    assert list(manual.broken_links([*ROOT.glob("*.md"), *ROOT.glob("*/README.md"), SUMMARY, *PAGES])) == []
 
 
 def test_pages_named_in_source_exist() -> None:

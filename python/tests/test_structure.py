@@ -244,6 +244,7 @@ def test_users_trees_are_never_deleted_recursively() -> None:
 
 def test_paths_in_the_manual_exist() -> None:
     pages = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
+    pages += sorted(ROOT.glob("*/README.md"))
     assert list(missing_paths(ROOT, pages)) == []
 
 
