@@ -37,7 +37,8 @@ impl Core {
         };
         let length = read.as_ref().map_or(size.into(), |[first, second]| (first.len() + second.len()) as u64);
         if length < size.into()
-            && let Err(error) = self.wait_for_truncation(file, offset + length).await
+            && let Err(error) =
+                self.truncations.wait(self.locations.mount_point(), file, offset + length).await
         {
             return reply.error(error);
         }

@@ -5,8 +5,7 @@
 //! until the kernel shows the truncation.
 
 use crate::attr::generation;
-use crate::fs::Core;
-use crate::kernel::{Errno, INodeNo};
+use crate::kernel::{Errno, INodeNo, MountPoint};
 use crate::page_cache::REPLY_DELIVERY_TIMEOUT;
 use firefly_types::lock;
 use fs3_client::{File, Inode};
@@ -63,31 +62,14 @@ impl Truncations {
             all.remove(&id);
         }
     }
-}
 
-impl Truncating<'_> {
-    /// Call it before the reply.
-    pub(crate) fn succeeded(self, inode: &Inode) {
-        let change_time = inode.ctime.map_or((0, 0), |time| (time.seconds, time.nanos));
-        lock(&self.0.0).insert(self.1, Truncation::Replied { at: Instant::now(), change_time });
-        std::mem::forget(self);
-    }
-}
-
-impl Drop for Truncating<'_> {
-    fn drop(&mut self) {
-        self.0.end(self.1, Truncation::Running);
-    }
-}
-
-impl Core {
     /// Waits before the reply to a short read into the page cache, whose data ends at `end`.
-    pub(crate) async fn wait_for_truncation(&self, file: &File, end: u64) -> Result<(), Errno> {
+    pub(crate) async fn wait(&self, mount: Option<&MountPoint>, file: &File, end: u64) -> Result<(), Errno> {
         let (id, deadline) = (file.inode_id(), Instant::now() + MAX_WAIT);
-        while let Some(truncation) = self.truncations.get(id) {
+        while let Some(truncation) = self.get(id) {
             let query = async {
                 let (node, generation) = (INodeNo(id), generation(&file.attributes()));
-                self.locations.mount_point()?.cached_attributes(node, generation).await.ok()
+                mount?.cached_attributes(node, generation).await.ok()
             };
             let Ok(Some(cached)) = timeout(QUERY_TIMEOUT, query).await else {
                 // A detached or replaced mount cannot ask, so it gives the thread time to run.
@@ -97,7 +79,7 @@ impl Core {
             };
             let shown = (cached.stx_ctime.tv_sec, cached.stx_ctime.tv_nsec);
             if matches!(truncation, Truncation::Replied { change_time, .. } if shown >= change_time) {
-                self.truncations.end(id, truncation);
+                self.end(id, truncation);
                 break;
             }
             if cached.stx_size <= end {
@@ -113,5 +95,20 @@ impl Core {
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
+    }
+}
+
+impl Truncating<'_> {
+    /// Call it before the reply.
+    pub(crate) fn succeeded(self, inode: &Inode) {
+        let change_time = inode.ctime.map_or((0, 0), |time| (time.seconds, time.nanos));
+        lock(&self.0.0).insert(self.1, Truncation::Replied { at: Instant::now(), change_time });
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for Truncating<'_> {
+    fn drop(&mut self) {
+        self.0.end(self.1, Truncation::Running);
     }
 }

@@ -248,7 +248,7 @@ const LATE: &[(&str, u64)] = &[
     ("TrustBatches", 4),
 ];
 
-/// Prints which invariant detects each bug; docs/simulation.md lists them.
+/// Prints which invariant detects each bug; sim/README.md lists them.
 #[test]
 fn every_planted_bug_is_found() {
     let most = variable("FIREFLY_SIM_BUG_SEEDS").unwrap_or(200);
