@@ -71,16 +71,16 @@ def test_mixed_samples_are_refused():
     run(2, body)
 
 
-def loop(body, plan="dp=2", **options):
-    """Trains for four batches, and returns the weights. `body` computes a step's gradients."""
+def loop(body, plan="dp=2", data=None, size=12, **options):
+    """Trains for one epoch, and returns the weights. `body` computes a step's gradients."""
     torch.manual_seed(0)
-    model, data = tower(), pairs(48)
+    model, data = tower(), data or pairs(48)
     if plan:
         running = scale.start(plan)
         model, optimizer = running.shard(model, sgd, **options)
-        batches = running.batches(data, 12, shuffle=False)
+        batches = running.batches(data, size, shuffle=False)
     else:
-        optimizer, batches = sgd(model.parameters()), torch.utils.data.DataLoader(data, 12)
+        optimizer, batches = sgd(model.parameters()), torch.utils.data.DataLoader(data, size)
     for step, (inputs, target) in enumerate(batches):
         body(model, inputs, target, step)
         optimizer.step()
@@ -161,6 +161,57 @@ def test_parts_of_a_batch_are_treated_alike_or_refused():
                 loop(each)
         for each in uneven(lambda some, inputs: len(some) / len(inputs)), logged_part:
             torch.testing.assert_close(loop(each), loop(each, None))
+
+    run(2, body)
+
+
+def test_losses_that_depend_on_the_position_are_refused():
+    def reducing(reduce, first=0):
+        def body(model, inputs, target, step):
+            losses = (model(inputs) - target).square()
+            (reduce(losses, target, step) if step >= first else losses.mean()).backward()
+
+        return body
+
+    def ramp(losses):
+        return torch.linspace(0.1, 1, len(losses))
+
+    def first_half(losses):
+        return torch.arange(len(losses)) < len(losses) // 2
+
+    by_position = (
+        lambda losses, *_: (losses.mean(1) * ramp(losses)).mean(),
+        lambda losses, *_: (losses / ramp(losses)[:, None]).sum(),
+        lambda losses, *_: F.binary_cross_entropy_with_logits(losses[:, 0], torch.ones(len(losses)), ramp(losses)),
+    )
+    masks = (
+        lambda losses, *_: (losses.mean(1) * first_half(losses)).mean(),
+        lambda losses, *_: torch.where(first_half(losses), losses[:, 0], losses[:, 1]).mean(),
+    )
+    annealed = reducing(lambda losses, _, step: (losses.mean(1) * ramp(losses) ** (1 + step)).mean())
+    cases = [(reducing(each, first), {}) for each in by_position[::2] for first in (0, 2)]
+    cases += [(reducing(by_position[1]), {"size": 11}), (annealed, {})]
+    cases += [(reducing(each), {"data": pairs(100), "size": 4}) for each in masks]
+
+    # Each rank has four samples, as many as there are outputs, and their classes are always in the same order.
+    cyclic = [(inputs, torch.eye(4)[at % 4]) for at, (inputs, _) in enumerate(pairs(32))]
+    weights = torch.tensor([0.1, 0.2, 0.3, 0.4])
+    by_sample_or_output = (
+        lambda losses, target, _: (losses.mean(1) * weights[target.argmax(1)]).mean(),
+        lambda losses, *_: (losses.mean(1) * losses.detach().mean(1).sigmoid()).mean(),
+        lambda losses, *_: (losses * weights).mean(),
+        lambda losses, *_: (losses.mean(0) * weights).sum(),
+        lambda losses, *_: losses.mean(0)[1:].sum(),
+    )
+
+    def body(rank):
+        for each, options in cases:
+            with pytest.raises(scale.PlanError, match="weighs the samples by their position"):
+                loop(each, **options)
+        with pytest.raises(scale.PlanError, match="takes 3 of this rank's 6 samples by their position"):
+            loop(reducing(lambda losses, *_: losses[: len(losses) // 2].mean(), first=2))
+        for each in map(reducing, by_sample_or_output):
+            torch.testing.assert_close(loop(each, data=cyclic, size=8), loop(each, None, cyclic, 8))
 
     run(2, body)
 

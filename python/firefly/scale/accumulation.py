@@ -7,8 +7,9 @@ from typing import Any
 
 import torch
 
+from .graph import number
 from .plan import PlanError
-from .terms import Size, Term, number
+from .terms import Size, Term
 from .tree import local, tensors
 
 __all__ = ["Accumulation"]

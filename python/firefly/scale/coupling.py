@@ -9,7 +9,7 @@ import torch
 from torch.autograd.function import BackwardCFunction
 from torch.autograd.graph import GradientEdge
 
-from .terms import inputs_of, is_regulariser, walk
+from .graph import inputs_of, is_regulariser, walk
 from .tree import map_tensors, tensors
 
 __all__ = ["Outputs", "takes_output"]

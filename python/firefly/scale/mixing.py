@@ -6,6 +6,7 @@ for the operations that have kept each sample in its row.
 """
 
 import re
+import weakref
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -14,11 +15,11 @@ from typing import Any, ClassVar
 
 import torch
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
-from torch.utils.weak import WeakIdKeyDictionary
 
 from .dataflow import version
-from .positions import Parts
-from .terms import walk
+from .graph import walk
+from .positions import Observed, Parts
+from .terms import Term
 from .tree import checksum, tensors
 from .world import restored_generators
 
@@ -78,6 +79,29 @@ class _State:
     """The difference between its version and theirs, which only a missed change alters."""
 
 
+class _States:
+    """The followed tensors, which may be freed. torch's WeakIdKeyDictionary would add a tenth to the checks' cost."""
+
+    def __init__(self) -> None:
+        self._by_id: dict[int, tuple[weakref.ref[torch.Tensor], _State]] = {}
+
+    def __setitem__(self, tensor: torch.Tensor, state: _State) -> None:
+        by_id, key = self._by_id, id(tensor)
+        by_id[key] = weakref.ref(tensor, lambda _: by_id.pop(key, None)), state
+
+    def __getitem__(self, tensor: torch.Tensor) -> _State:
+        return self._by_id[id(tensor)][1]
+
+    def __contains__(self, tensor: torch.Tensor) -> bool:
+        return id(tensor) in self._by_id
+
+    def tensors(self) -> list[torch.Tensor]:
+        return [tensor for held, _ in [*self._by_id.values()] if (tensor := held()) is not None]
+
+    def clear(self) -> None:
+        self._by_id.clear()
+
+
 class Mixing:
     """Follows one batch from the loader to the model's arguments and into the loss."""
 
@@ -85,7 +109,7 @@ class Mixing:
 
     def __init__(self, batch: Any, samples: int, effects: dict[Any, _Effect], compared: bool) -> None:
         """`effects` is kept between batches. It is empty at first."""
-        self._states = WeakIdKeyDictionary()
+        self._states = _States()
         self._samples, self._effects, self._repeats = samples, effects, _MAX_REPEATS
         self._new: dict[Any, _Effect] = {}
         self._problem: str | None = None
@@ -95,7 +119,8 @@ class Mixing:
         """None once the batch is no longer followed."""
         # The nodes that took a mixed operand, and whether they only scale by it.
         self._nodes: dict[Any, bool] = {}
-        found = [each for each in tensors(batch) if each.ndim]
+        self._weights: set[tuple[float, ...]] = set()
+        found = self._batch = [each for each in tensors(batch) if each.ndim]
         if Mixing.active is None and samples > 1 and all(_is_ordinary(each) and len(each) == samples for each in found):
             Mixing.active = self
             for each in found:
@@ -104,7 +129,7 @@ class Mixing:
 
     def pause(self, arguments: Any = None) -> None:
         """Examines a model's arguments, and gives all tensors their own class until `resume`."""
-        _set_class(self._states, torch.Tensor)
+        _set_class(self._states.tensors(), torch.Tensor)
         found = [] if arguments is None else list(tensors(arguments))
         given = [each for each in found if each.ndim and each in self._states]
         if any(map(self._is_mixed, given)):
@@ -114,7 +139,17 @@ class Mixing:
             self.parts.enter_model(next((len(each) for each in given if self._states[each].is_part), None))
 
     def resume(self) -> None:
-        _set_class(self._states, _Followed)
+        _set_class(self._states.tensors(), _Followed)
+
+    def add(self, terms: Sequence[Term]) -> None:
+        """Takes the terms of a loss before its backward pass."""
+        if self.parts and (factors := self.parts.add(terms)):
+            self._weights |= Observed.sums(each for each in factors if each not in self._states)
+
+    def observed(self) -> Observed:
+        """Returns the weights of the samples that do not come from the batch."""
+        with torch._C.DisableTorchFunctionSubclass():
+            return Observed(self._weights, Observed.sums(self._batch) if self._weights else set())
 
     def problem(self, losses: Sequence[torch.Tensor], weighted: bool) -> str | None:
         """Returns how the samples were mixed, or None.
@@ -135,7 +170,7 @@ class Mixing:
             Mixing.active = None
 
     def _forget(self) -> None:
-        _set_class(self._states, torch.Tensor)
+        _set_class(self._states.tensors(), torch.Tensor)
         self._states.clear()
         self.parts = None
 
@@ -165,23 +200,14 @@ class Mixing:
             with nullcontext() if followed else torch._C.DisableTorchFunctionSubclass():
                 result = function(*args, **kwargs)
             results = [each for each in tree_leaves(result) if isinstance(each, torch.Tensor)]
-            if nodes := [each.grad_fn for each in results if type(each) is not _Followed and each.grad_fn]:
-                # A single factor is a count or a weight of the loss, which its terms show.
-                scales = bool(_SCALING.search(name))
-                if any(self._is_mixed(each) for each in known if each.numel() > 1 or not scales):
-                    self._nodes |= dict.fromkeys(nodes, scales)
+            self._note_nodes(name, known, results)
             cuts = in_order and len(known) == len(operands) == 1 and _cuts(name, leaves)
-            new = []
-            for real, *others in zip(results, *variants, strict=False):
+            new = [
+                real
+                for real, *others in zip(results, *variants, strict=False)
                 # An operand that was changed in place keeps its variants, or stays without them.
-                if not any(real is each for each in operands) and _is_ordinary(real):
-                    state = _State(effect is _Effect.KEEPS_ROWS and real.shape[:1] == (self._samples,))
-                    state.is_part = any(self._is_part(real, each, cuts) for each in known)
-                    if others and all(each.shape == real.shape for each in others):
-                        _set_variants(state, real, others)
-                    if state.in_order or state.is_part or state.variants:
-                        self._states[real] = state
-                        new.append(real)
+                if not any(real is each for each in operands) and self._follow(real, others, known, effect, cuts)
+            ]
             followed += new
             if variants or effect is None:
                 changed = [each for each, before in zip(known, versions, strict=True) if version(each) != before]
@@ -193,6 +219,27 @@ class Mixing:
             return result
         finally:
             _set_class([each for each in followed if each in self._states], _Followed)
+
+    def _note_nodes(self, name: str, known: list[torch.Tensor], results: list[torch.Tensor]) -> None:
+        if nodes := [each.grad_fn for each in results if type(each) is not _Followed and each.grad_fn]:
+            # A single factor is a count or a weight of the loss, which its terms show.
+            scales = bool(_SCALING.search(name))
+            if any(self._is_mixed(each) for each in known if each.numel() > 1 or not scales):
+                self._nodes |= dict.fromkeys(nodes, scales)
+
+    def _follow(
+        self, real: torch.Tensor, variants: list[Any], known: list[torch.Tensor], effect: _Effect | None, cuts: bool
+    ) -> bool:
+        """Records an operation's result, and returns whether anything is known about it."""
+        if not _is_ordinary(real):
+            return False
+        state = _State(effect is _Effect.KEEPS_ROWS and real.shape[:1] == (self._samples,))
+        state.is_part = any(self._is_part(real, each, cuts) for each in known)
+        if variants and all(each.shape == real.shape for each in variants):
+            _set_variants(state, real, variants)
+        if is_known := bool(state.in_order or state.is_part or state.variants):
+            self._states[real] = state
+        return is_known
 
     def _learn(self, key: Any, results: list[torch.Tensor], may_keep: bool) -> None:
         """Records which of an operation's results are in order, and what it does in later batches."""
@@ -250,8 +297,9 @@ class Mixing:
         return results if len(results) == 2 else []
 
     def _variants_of(self, real: torch.Tensor, make: bool = False) -> Sequence[torch.Tensor]:
-        if (state := self._states.get(real)) is None:
+        if real not in self._states:
             return ()
+        state = self._states[real]
         if state.offsets != [version(real) - version(each) for each in state.variants]:
             state.variants = ()
         if make and state.in_order and not state.variants:
@@ -296,8 +344,8 @@ def _is_ordinary(tensor: torch.Tensor) -> bool:
         return type(tensor) in (torch.Tensor, _Followed) and dense and not tensor.requires_grad
 
 
-def _set_class(each: Any, kind: type) -> None:
-    for tensor in list(each):
+def _set_class(each: list[torch.Tensor], kind: type) -> None:
+    for tensor in each:
         tensor.__class__ = kind
 
 

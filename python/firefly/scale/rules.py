@@ -12,8 +12,9 @@ import torch.distributed as dist
 from torch.autograd.function import BackwardCFunction
 
 from .coupling import takes_output
+from .graph import inputs_of
 from .plan import PlanError
-from .terms import Kind, Size, Term, as_sum, find_terms, inputs_of, mask_share
+from .terms import Kind, Size, Term, as_sum, find_terms, mask_share
 from .tree import checksum, local, tensors
 from .world import gather
 
@@ -44,6 +45,8 @@ class Rules:
         self._tried: dict[str, float] = {}
         # For each mean, its first number of samples and its first `numbers`. That is NaN once they have parted.
         self._numbers: dict[tuple[int, str], tuple[int, float]] = {}
+        # For each mean, its first number of samples, count and `numbers`. They are NaN once they have parted.
+        self._averages: dict[tuple[int, str], tuple[int, float, float]] = {}
         # For each mean, its first `numbers`, and their ratio to its share of the samples. That is NaN once it changes.
         self._shares: dict[tuple[int, str], tuple[float, float]] = {}
         # The divisors that the graph alone has taken for a constant or for the number of samples.
@@ -57,11 +60,17 @@ class Rules:
 
     def terms(self, loss: torch.Tensor, size: Size, known: Container[Any] = ()) -> list[Term]:
         """Returns the terms of a loss. They are sums, constants, or means with a count."""
-        terms = [self._resolve(term, size) for term in self.find(loss, size, known)]
+        return self.resolve(self.find(loss, size, known), size)
+
+    def resolve(self, found: Sequence[Term], size: Size) -> list[Term]:
+        """Like `terms`, for the result of `find`."""
+        terms = [self._resolve(term, size) for term in found]
         if self.unstated:
             for place, term in enumerate(terms):
                 if term.count is not None and self._follows_samples(place, term, size):
                     raise _unclear(term.name)
+                if term.count is not None:
+                    self._require_averaged_once((place, term.name), (size.samples, term.count, term.numbers))
         return [self._shared(place, term, size) for place, term in enumerate(terms)]
 
     def note_trial(self, terms: Sequence[Term], size: Size) -> None:
@@ -125,6 +134,8 @@ class Rules:
             # A divisor that equals a rank's number of samples is not listed.
             if kinds == {Kind.MEAN} and (by_mask or not _all_close(divisors - {1})):
                 raise _coupled(name)
+            if _is_averaged_twice([(row.samples, row.divided_by or row.samples, row.numbers) for row in rows]):
+                raise _averaged_twice(name)
             if self._by_samples(rows, len(rows)):
                 return Kind.UNCLEAR
         if len(factors) > 1 and kinds == {Kind.MEAN}:
@@ -217,6 +228,13 @@ class Rules:
             self._numbers[place, term.name] = samples, math.nan
         return proportional and samples != size.samples
 
+    def _require_averaged_once(self, key: tuple[int, str], now: tuple[int, float, float]) -> None:
+        first = self._averages.setdefault(key, now)
+        if _is_averaged_twice([first, now]):
+            raise _averaged_twice(key[1])
+        if first != now:
+            self._averages[key] = 0, math.nan, math.nan
+
     def _decide(self, term: Term, size: Size) -> Kind:
         """Returns the kind of a term that no trial has classified."""
         if self.compiled and term.name.startswith("Compiled"):
@@ -232,6 +250,18 @@ class Rules:
         elif term.count == size.samples and self.unstated:
             self._samples[term.name] = size.samples
         return term.kind
+
+
+def _is_averaged_twice(means: Sequence[tuple[int, float, float]]) -> bool:
+    """Takes the samples, count and factor of one mean in several batches or ranks."""
+    if len({samples for samples, _, _ in means}) == 1 or not all(samples and factor for samples, _, factor in means):
+        return False
+    whole = _all_close([count / samples for samples, count, _ in means])
+    return whole and _all_close([factor * samples for samples, _, factor in means])
+
+
+def _averaged_twice(name: str) -> PlanError:
+    return not_equal(f"the loss ({name}) is a mean, and is divided by this rank's number of samples once more")
 
 
 def _coupled(name: str) -> PlanError:

@@ -2,31 +2,30 @@
 
 import math
 import re
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import cached_property, partial
-from itertools import combinations, islice, takewhile
+from itertools import combinations, islice
 from typing import Any
 
 import torch
 from torch import nn
-from torch.distributed.tensor import DTensor
 from torch.overrides import TorchFunctionMode
 
-__all__ = [
-    "Kind",
-    "Scalars",
-    "Size",
-    "Term",
-    "as_sum",
-    "find_terms",
-    "inputs_of",
-    "is_regulariser",
-    "mask_share",
-    "number",
-    "walk",
-]
+from .columns import couples, find_columns
+from .graph import (
+    chain,
+    constant_factor,
+    constant_operand,
+    inputs_of,
+    is_regulariser,
+    number,
+    row_of,
+    source_of,
+)
+
+__all__ = ["Kind", "Scalars", "Size", "Term", "as_sum", "find_terms", "mask_share"]
 
 _MEAN_REDUCTION, _SUM_REDUCTION = 1, 2
 _REDUCTIONS = re.compile("Sum|Nansum|Mean|Dot|Bmm|.*Loss|BinaryCrossEntropy")
@@ -35,12 +34,6 @@ _NONLINEAR = re.compile(
 )
 _ORDER_STATISTICS = re.compile("(Max|Min|Amax|Amin|Median)Back")
 _STATISTICS = re.compile("(Std|Var|Logsumexp|Prod|Norm|LinalgVectorNorm)Back")
-_IN_REGULARISERS = re.compile(
-    "(Add|Sub|Rsub|Mul|Div|Neg|Pow|Sqrt|Abs|Log|Log1P|Exp|Softplus|Relu|Sum|Mean|Mm|Norm|LinalgVectorNorm|MseLoss|Cat"
-    "|Std|Var|Sigmoid|Tanh|Reciprocal|Select|Slice|Unbind|Squeeze|Unsqueeze|Dot|Bmm"
-    "|Stack|View|UnsafeView|ReshapeAlias|T|Transpose|Permute|ToCopy|Clone|Redistribute|_ToTorchTensor)Back"
-)
-_LAYERS = re.compile("(Addmm|Mm|Mv|Bmm|Convolution|Stack|Cat)Back")
 
 
 class Kind(Enum):
@@ -98,7 +91,7 @@ class Term:
     @cached_property
     def name(self) -> str:
         """The last operations before the term, which identify it in later steps."""
-        names = (node.name().partition("Backward")[0] for node in _chain(self.node))
+        names = (node.name().partition("Backward")[0] for node in chain(self.node))
         # Private functions, such as the marks on a model's outputs, are not in every step's graph.
         return " of ".join(islice((name for name in names if not name.startswith("_")), 6))
 
@@ -146,7 +139,7 @@ def find_terms(
             terms = _terms_at(node, size, partial(find_terms, size=size, kinds=kinds, known=known, owner=owner))
             if size.settled and terms == [Term(node, Kind.UNCLEAR)] and terms[0].name not in kinds:
                 # A constant divisor of known terms may equal the number of samples in a smaller batch.
-                inner = find_terms(_source(node), size, kinds)
+                inner = find_terms(source_of(node), size, kinds)
                 if node.name().startswith("Div") and all(t.kind is Kind.CONSTANT or t.name in kinds for t in inner):
                     terms = None
             if terms is None:
@@ -166,7 +159,7 @@ def _terms_at(node: Any, size: Size, below: Callable[[Any], list[Term]]) -> list
         # Any other leaf is a loss from an earlier pipeline stage.
         return [Term(node, Kind.CONSTANT if isinstance(node.variable, nn.Parameter) else Kind.LABELS)]
     if any(shape.numel() != 1 or (shape and _REDUCTIONS.match(name)) for shape in shapes):
-        source = _source(node)
+        source = source_of(node)
         stacked = source is not None and source.name().startswith(("StackBack", "CatBack"))
         if stacked and name.startswith(("Sum", "Mean")) and all(each.numel() == 1 for each in inputs_of(source)):
             terms = below(source)
@@ -184,10 +177,10 @@ def _terms_at(node: Any, size: Size, below: Callable[[Any], list[Term]]) -> list
     if len(shapes) > 1:
         return [replace(term, product=node) for term in terms if term.kind is not Kind.CONSTANT]
     sums = [term for term in terms if term.kind in (Kind.SUM, Kind.UNCLEAR)]
-    if (operand := _operand(node)) is None:
+    if (operand := constant_operand(node)) is None:
         return [Term(node, Kind.LABELS)] if sums else terms
     if sums:
-        summed = next((each for each in _chain(sums[0].node) if _REDUCTIONS.match(each.name())), node)
+        summed = next((each for each in chain(sums[0].node) if _REDUCTIONS.match(each.name())), node)
         scaled = _scaled_sum(node, operand, inputs_of(summed)[0], size)
         # A constant factor does not settle a sum that is already unclear.
         if scaled and (scaled.kind is not Kind.SUM or all(term.kind is Kind.SUM for term in terms)):
@@ -220,22 +213,18 @@ def _without_nan(node: Any) -> None:
 
 def _reduction(node: Any, shape: torch.Size, size: Size) -> Term:
     """Classifies the reduction of a tensor of `shape` to a scalar."""
-    name, reduction, source = node.name(), getattr(node, "_saved_reduction", None), _source(node)
+    name, reduction, source = node.name(), getattr(node, "_saved_reduction", None), source_of(node)
     if name.startswith("NllLoss") and reduction == _MEAN_REDUCTION:
         return Term(node, Kind.MEAN, number(node._saved_total_weight))
     mean, total = name.startswith("Mean") or reduction == _MEAN_REDUCTION, name.startswith(("Sum", "Nansum"))
     of_samples = size.samples > 1 and shape[:1] == (size.samples,)
-    if (of_samples and _STATISTICS.match(name)) or any(
-        _ranks_samples(each, size) for each in islice(_chain(source), 3)
-    ):
+    if (of_samples and _STATISTICS.match(name)) or any(_ranks_samples(each, size) for each in islice(chain(source), 3)):
         return Term(node, Kind.COUPLED)
-    if (mean or total) and _first_dimension(source, "Mean", "Sum")[:1] == (size.samples,):
-        return Term(node, Kind.SAMPLES if source.name().startswith("Mean") else Kind.SUM)
-    if (mean or total) and (columns := _scaled_columns(node, shape, size)):
+    if columns := _of_columns(node, size):
         return columns
     if mean:
         return Term(node, Kind.MEAN, shape.numel())
-    if total and source.name().startswith(("DivBack", "MulBack")) and (operand := _operand(source)) is not None:
+    if total and source.name().startswith(("DivBack", "MulBack")) and (operand := constant_operand(source)) is not None:
         if not isinstance(operand, torch.Tensor) or operand.numel() == 1:
             scaled = _scaled_sum(source, operand, shape, size) if source.name().startswith("Div") else None
             return Term(node, scaled.kind, scaled.count) if scaled else Term(node, Kind.SUM)
@@ -249,36 +238,50 @@ def _reduction(node: Any, shape: torch.Size, size: Size) -> Term:
     return Term(node, Kind.COUPLED if _ORDER_STATISTICS.match(name) else Kind.LABELS)
 
 
-def _first_dimension(node: Any, *operations: str) -> tuple[int, ...]:
-    """Returns the shape of a node's input if the node applies one of `operations` along its first dimension."""
-    dims = getattr(node, "_saved_dim", None) if node.name().partition("Backward")[0] in operations else None
-    if dims is None:
-        return ()
-    (shape,) = inputs_of(node)
-    # The dimensions are stored as unsigned integers.
-    signed = (dim - (dim >> 63 << 64) for dim in ([dims] if isinstance(dims, int) else dims))
-    return tuple(shape) if shape and any(dim % len(shape) == 0 for dim in signed) else ()
+def _of_columns(root: Any, size: Size) -> Term | None:
+    """Classifies a scalar that is computed from earlier reductions over the samples, as `x.mean(0).sum()` is."""
+    if not (result := find_columns(root, size.samples)):
+        return None
+    found, after = result
+    (operation, count, _), *_ = found.values()
+    is_mean = operation == "Mean"
+    alike = all(each.operation == operation and (each.rows == count or not is_mean) for each in found.values())
+    is_linear = alike and operation in ("Mean", "Sum") and not any(couples(*each) for each in after.items())
+    if not all(each.is_certain for each in found.values()):
+        # The checks of second derivatives and of the trial can still find coupled samples.
+        if not is_linear:
+            return None
+        # Otherwise, both readings give the same kind.
+        if root.name().startswith("Mean") != is_mean:
+            return Term(root, Kind.UNCLEAR)
+    if not is_linear:
+        return Term(root, Kind.COUPLED)
+    factors = [(node, each) for node in after if (each := constant_factor(node)) is not None]
+    return _scaled_means(root, count, factors, size) if is_mean else _scaled_sums(root, found, factors, size)
 
 
-def _scaled_columns(node: Any, shape: torch.Size, size: Size) -> Term | None:
-    """Classifies a reduction of sums or means over the samples, each of which has its own factor or divisor."""
-    scaling = _source(node)
-    if not scaling.name().startswith(("DivBack", "MulBack")) or size.samples == 1:
-        return None
-    columns = _source(scaling)
-    before = _first_dimension(columns, "Mean", "Sum")
-    # In a model that puts time first, the result has one element for each sample.
-    if not before or before[0] % size.samples or (size.samples in shape and before[0] != size.samples):
-        return None
-    if not isinstance(operand := _operand(scaling), torch.Tensor) or operand.numel() == 1:
-        return None
-    if columns.name().startswith("Sum"):
-        if size.samples in shape or scaling.name().startswith("Mul"):
-            return Term(node, Kind.UNCLEAR)
-        return Term(node, Kind.COUPLED)
-    # The ranks compare this number, to find out whether the operand is a constant.
-    checksum = number((operand.flatten() * torch.linspace(1, 2, operand.numel(), device=operand.device)).sum())
-    return Term(node, Kind.MEAN, before[0], divisor=checksum)
+def _scaled_means(root: Any, count: int, factors: list[tuple[Any, Any]], size: Size) -> Term:
+    numbers = [abs(each) for _, each in factors if not isinstance(each, torch.Tensor)]
+    if size.samples > 1 and any(math.isclose(each, size.samples**power) for each in numbers for power in (1, -1)):
+        return Term(root, Kind.UNCLEAR)
+    tensors = [each.flatten() for _, each in factors if isinstance(each, torch.Tensor)]
+    # The ranks compare this number, to find out whether the factors are constants.
+    checksum = math.prod(number((each * torch.linspace(1, 2, len(each), device=each.device)).sum()) for each in tensors)
+    return Term(root, Kind.MEAN, count, divisor=checksum * math.prod(sorted(numbers)))
+
+
+def _scaled_sums(root: Any, sums: Iterable[Any], factors: list[tuple[Any, Any]], size: Size) -> Term:
+    terms, shape = [], inputs_of(next(iter(sums)))[0]
+    for node, factor in factors:
+        if isinstance(factor, torch.Tensor) and factor.numel() > 1:
+            by_count = node.name().startswith("Div") and size.samples not in factor.shape
+            return Term(root, Kind.COUPLED if by_count else Kind.UNCLEAR)
+        if (scaled := _scaled_sum(node, factor, shape, size)) and (scaled.kind is not Kind.SUM or len(factors) == 1):
+            terms.append(replace(scaled, node=root))
+    if not terms:
+        return Term(root, Kind.SUM)
+    # With several sums, a count may divide only some of them.
+    return terms[0] if len(terms) == len([*sums]) == 1 else Term(root, Kind.UNCLEAR)
 
 
 def as_sum(alike: Sequence[Term], size: Size) -> Kind | None:
@@ -286,7 +289,7 @@ def as_sum(alike: Sequence[Term], size: Size) -> Kind | None:
     term = alike[0]
     if term.kind not in (Kind.MEAN, Kind.LABELS):
         return None
-    rows = _row_of(term.node, size)
+    rows = row_of(term.node, size.samples)
     if term.name.startswith("Div") and len({each.count for each in alike}) == 1:
         # The samples' sums share one count.
         rows = ()
@@ -301,20 +304,10 @@ def as_sum(alike: Sequence[Term], size: Size) -> Kind | None:
     return Kind.UNCLEAR if singles or any(each.power > 0 for each in alike) else None
 
 
-def _row_of(node: Any, size: Size) -> tuple[int, ...]:
-    """Returns the shape of the tensor of which a node uses only one sample, as in a Python loop over the batch."""
-    for each in islice(takewhile(lambda each: not _LAYERS.match(each.name()), _chain(node)), 12):
-        if (shape := _first_dimension(each, "Select", "Unbind"))[:1] == (size.samples,):
-            source = _source(each)
-            other = source.name().startswith("Stack") or _first_dimension(source, "Mean", "Sum")
-            return () if other or size.samples == 1 == math.prod(shape[1:2]) else shape
-    return ()
-
-
 def mask_share(term: Term) -> float | None:
     """Returns the mean of the mask in a term such as `(loss * mask).mean()`."""
-    source = _source(term.node) if term.node.name().startswith("MeanBack") else None
-    mask = _operand(source) if source and source.name().startswith("MulBack") else None
+    source = source_of(term.node) if term.node.name().startswith("MeanBack") else None
+    mask = constant_operand(source) if source and source.name().startswith("MulBack") else None
     return number(mask.float().mean()) if isinstance(mask, torch.Tensor) else None
 
 
@@ -359,71 +352,3 @@ def _averaged(node: Any, terms: list[Term], divisor: float, size: Size) -> list[
     if divisor == size.samples:
         return [replace(term, power=term.power - 1) for term in terms]
     return [replace(term, divisor=term.divisor * divisor) for term in terms]
-
-
-def is_regulariser(root: Any) -> bool:
-    """Returns whether a node is computed from parameters and constants alone."""
-    for node in walk([root]):
-        known = (
-            isinstance(node.variable, nn.Parameter)
-            if hasattr(node, "variable")
-            else _IN_REGULARISERS.match(node.name())
-        )
-        if not known:
-            return False
-        # An operand without a gradient is data if it is multiplied as a matrix, or enlarges the result.
-        if len(shapes := inputs_of(node)) < len(node.next_functions) and (
-            node.name().startswith(("Mm", "Bmm", "Dot"))
-            or torch.Size(node._input_metadata[0].shape).numel() > shapes[0].numel()
-        ):
-            return False
-    return True
-
-
-def _operand(node: Any) -> Any:
-    """Returns the constant operand of a product or quotient: a tensor, a Python number, or None if unknown."""
-    if len(inputs_of(node)) > 1:
-        return None
-    side = "other" if node.next_functions[0][0] else "self"
-    saved: Any = getattr(node, f"_raw_saved_{side}", None)
-    # It may have been dropped, or reading it would run a checkpointed layer again.
-    if (hook := getattr(saved, "unpack_hook", None)) and (saved.data is None or "checkpoint" in hook.__module__):
-        return None
-    value = getattr(node, f"_saved_{side}")
-    if type(value) is torch.Tensor and not value.ndim and value.dtype in (torch.int64, torch.float64):
-        # torch stores a Python number as a tensor, which only its rules for promoting types reveal.
-        narrow = torch.empty((), dtype=torch.float16 if value.is_floating_point() else torch.int8)
-        return value.item() if torch.result_type(value, narrow) == narrow.dtype else value
-    return value
-
-
-def walk(roots: Iterable[Any], stop: Container[Any] = ()) -> Iterator[Any]:
-    """Yields the nodes that `roots` depend on, nearest first, without those at or behind `stop`."""
-    nodes = [root for root in roots if root is not None and root not in stop]
-    seen = set(nodes)
-    for node in nodes:
-        yield node
-        for source, _ in node.next_functions:
-            if source is not None and source not in seen and source not in stop:
-                seen.add(source)
-                nodes.append(source)
-
-
-def inputs_of(node: Any) -> list[torch.Size]:
-    """Returns the shapes of a node's inputs that need gradients."""
-    return [torch.Size(source._input_metadata[index].shape) for source, index in node.next_functions if source]
-
-
-def number(value: Any) -> float:
-    with torch.no_grad():
-        return float(value.full_tensor() if isinstance(value, DTensor) else value)
-
-
-def _source(node: Any) -> Any:
-    return next((source for source, _ in node.next_functions if source), None)
-
-
-def _chain(node: Any) -> Iterator[Any]:
-    while node is not None:
-        yield node
-        node = _source(node)

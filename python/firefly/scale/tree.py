@@ -68,7 +68,14 @@ def total_bytes(tree: Any) -> int:
 
 def tensors(tree: Any) -> Iterator[torch.Tensor]:
     """Yields the tensors of a tree."""
-    return (leaf for leaf in Flat(tree) if isinstance(leaf, torch.Tensor))
+    if isinstance(tree, torch.Tensor):
+        yield tree
+    elif type(tree) in (tuple, list, dict):
+        # Several checks call this in each step, and the general case is slow.
+        for each in tree.values() if type(tree) is dict else tree:
+            yield from tensors(each)
+    else:
+        yield from (leaf for leaf in Flat(tree) if isinstance(leaf, torch.Tensor))
 
 
 @torch.compiler.disable

@@ -16,12 +16,13 @@ import torch.distributed as dist
 from torch import nn
 
 from .batch_norm import BatchNorms, microbatch_error
+from .graph import number
 from .microbatches import split_batch
 from .mixing import replaced_halves
 from .plan import Plan, PlanError
 from .replicas import persistent_buffers
 from .rules import not_equal
-from .terms import Kind, Scalars, Size, find_terms, number
+from .terms import Kind, Scalars, Size, find_terms
 from .tree import Flat, count_samples, local, map_tensors, tensors, total_bytes
 from .weighting import Weighting
 from .world import gather, restored_generators

@@ -19,11 +19,13 @@ import torch.distributed as dist
 
 from .accumulation import Accumulation
 from .coupling import Outputs
+from .graph import number, walk
 from .labels import count_labels
 from .mixing import Mixing
 from .plan import PlanError
+from .positions import RepeatedWeights
 from .rules import Rules, not_equal
-from .terms import Kind, Scalars, Size, Term, number, walk
+from .terms import Kind, Scalars, Size, Term
 from .tree import count_samples, in_backward
 from .watch import explained_backward
 from .world import gather, is_dry_run
@@ -189,7 +191,7 @@ class Weighting:
         self.mixing: Mixing | None = None
         """Follows the current batch of training."""
         self._effects: dict[Any, Any] = {}
-        self._batches, self._compared = 0, False
+        self._repeated_weights, self._compared = RepeatedWeights(), False
         self._accumulation: Accumulation | None = Accumulation()
 
     def watch(self, param: torch.Tensor) -> None:
@@ -220,8 +222,10 @@ class Weighting:
             yield
             if mixing.parts and (problem := mixing.parts.problem(not self.rules.unstated)):
                 raise not_equal(problem)
+            if problem := self._repeated_weights.problem(mixing.observed()):
+                raise not_equal(problem)
         finally:
-            self.mixing, self._batches = None, self._batches + 1
+            self.mixing = None
             mixing.close()
 
     def require_unmixed(self, losses: Sequence[torch.Tensor] = ()) -> None:
@@ -229,7 +233,9 @@ class Weighting:
         problem = self.mixing and self.mixing.problem(losses, self.rules.stated)
         if self.mixing and not self._compared:
             self._compared = True
-            problems, noise = zip(*gather((problem, self.mixing.noise), self._group), strict=True)
+            mine = problem, self.mixing.noise, self.mixing.observed()
+            problems, noise, observed = zip(*gather(mine, self._group), strict=True)
+            problems += tuple(map(RepeatedWeights().problem, observed))
             problem, self.mixing.noise = next(filter(None, problems), None), None
             if not problem and len(noise) > 1 and set.intersection(*noise):
                 problem = (
@@ -309,10 +315,12 @@ class Weighting:
         """Weighs the terms of `losses` for one backward pass. This is a collective, except with `reproducible`."""
         if mixing := self.mixing:
             mixing.pause()
-        if self.batch is not None and (self.stated or count_labels(self._arguments[1], self.shifted) is None):
+        if self.batch is None:
+            size = self.call_size(self._arguments, count_samples(self._arguments))
+        elif self.stated or (labels := count_labels(self._arguments[1], self.shifted)) is None:
             size = self.size(*self.batch)
         else:
-            size = self.call_size(self._arguments, self.batch[1] if self.batch else count_samples(self._arguments))
+            size = Size(self.batch[1], labels, self._group.size())
         if examines := self._examines():
             problem = self._outputs.coupling(losses, size.samples) if self.rules.exact else None
             self.examined += 1
@@ -322,12 +330,14 @@ class Weighting:
             self.rules.compare(losses, size, problem, self._group)
         else:
             size = replace(size, settled=True)
-        terms = [term for loss in losses for term in self.rules.terms(loss, size)]
+        terms: list[Term] = []
+        for loss in losses:
+            found = self.rules.find(loss, size)
+            terms += self.rules.resolve(found, size)
+            if mixing:
+                mixing.add(found)
         # The errors about terms come first, because they give more specific advice.
         self.require_unmixed(losses)
-        # Only the first batch is searched for cuts of the model's output.
-        if mixing and mixing.parts and (mixing.parts.has_parts or not self._batches):
-            mixing.parts.add(term for loss in losses for term in self.rules.find(loss, size))
         if examines and self.batch is None:
             self.rules.require_distinct(self._arguments, self._group)
         if watched := self._accumulation if self.rules.unstated and self.batch and not self.microbatch else None:
