@@ -34,11 +34,7 @@ class Timer:
             # A call from another wrapped function is counted there.
             if self.is_running and sign > 0:
                 return function(*args, **kwargs)
-            began, outer, self.is_running = (
-                time.thread_time(),
-                self.is_running,
-                sign > 0,
-            )
+            began, outer, self.is_running = time.thread_time(), self.is_running, sign > 0
             try:
                 return function(*args, **kwargs)
             finally:
@@ -71,18 +67,11 @@ def rank_main(plan: str) -> None:
 
     def measure(loop: str) -> tuple[float, ...]:
         run, (model, data) = scale.start(plan), model_and_data(RANKS * SAMPLES)
-        model, optimizer = run.shard(
-            model, lambda params: torch.optim.AdamW(params, lr=1e-4)
-        )
+        model, optimizer = run.shard(model, lambda params: torch.optim.AdamW(params, lr=1e-4))
         timer.seconds = first = began = 0.0
         for batch in run.batches(data, len(data), epochs=FIRST_STEPS + STEPS):
             if run.steps == FIRST_STEPS:
-                first, timer.seconds, weights.seconds, began = (
-                    timer.seconds,
-                    0.0,
-                    0.0,
-                    time.thread_time(),
-                )
+                first, timer.seconds, weights.seconds, began = timer.seconds, 0.0, 0.0, time.thread_time()
             if loop == "run.step":
                 run.step(batch)
             else:
@@ -90,20 +79,13 @@ def rank_main(plan: str) -> None:
                 optimizer.step()
                 optimizer.zero_grad()
         checks = timer.seconds - (0 if loop == "run.step" else weights.seconds)
-        return (
-            first,
-            checks / STEPS,
-            weights.seconds / STEPS,
-            (time.thread_time() - began) / STEPS,
-        )
+        return first, checks / STEPS, weights.seconds / STEPS, (time.thread_time() - began) / STEPS
 
     serve(measure)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--plans", nargs="+", default=["dp=2", "zero=3"])
     parser.add_argument("--json", type=Path)
     parser.add_argument("--rank-of", help=argparse.SUPPRESS)
@@ -114,26 +96,9 @@ def main() -> None:
     for plan in args.plans:
         with closing(Ranks([__file__, "--rank-of", plan], RANKS)) as ranks:
             for loop in "run.step", "custom":
-                seconds = result[f"{plan} {loop}"] = max(
-                    ranks.measure(loop), key=lambda each: each[1]
-                )
-                rows.append(
-                    [
-                        plan,
-                        loop,
-                        *(f"{1000 * each:.2f}" for each in seconds),
-                        f"{seconds[1] / seconds[3]:.2%}",
-                    ]
-                )
-    columns = [
-        "plan",
-        "loop",
-        "first checks, ms",
-        "checks, ms",
-        "all-reduce, ms",
-        "step, ms",
-        "checks (target 1 %)",
-    ]
+                seconds = result[f"{plan} {loop}"] = max(ranks.measure(loop), key=lambda each: each[1])
+                rows.append([plan, loop, *(f"{1000 * each:.2f}" for each in seconds), f"{seconds[1] / seconds[3]:.2%}"])
+    columns = ["plan", "loop", "first checks, ms", "checks, ms", "all-reduce, ms", "step, ms", "checks (target 1 %)"]
     table("CPU time per step of a small Llama", columns, rows)
     write(args.json, {"seconds": result})
 

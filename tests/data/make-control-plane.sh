@@ -2,14 +2,8 @@
 # Stores a cluster with an image, whose control plane exists only as its backup: make-control-plane.sh PATH/TO/ff NAME
 # Needs root, x86-64, xz, skopeo, umoci and squashfs-tools.
 set -euo pipefail
-ff=$(realpath "$1")
 here=$(dirname "$(realpath "$0")")
-work=$(mktemp -d)
-trap 'run down >/dev/null || true; rm -rf "$work"' EXIT
-state=$work/state
-# The first three digits of the ports.
-ports=${PORT_PREFIX:-194}
-run() { env -i PATH=/usr/bin:/bin FIREFLY_HOST=host "$ff" --state "$state" "$@"; }
+. "$here/cluster.sh"
 cd "$work"
 
 # The image's only program exits with 42. It has no C library, so that the archive holds no third-party code.
@@ -30,8 +24,7 @@ run run --name finished -w / -- echo done
 sleep 5
 run down
 
-trap 'rm -rf "$work"' EXIT
-rm -rf "$state"/{manager,meta,scheduler} "$state"/logs/* "$state"/run/*
-sed -i -e "s#$state#@STATE@#g" -e "s#127\.0\.0\.1:$ports\(..\)#@ADDRESS\1@#g" "$state"/cluster.toml "$state"/conf/*.toml
+make_portable
+rm -rf "$state"/{manager,meta,scheduler}
 mkdir -p "$here/control-planes"
 tar -C "$state" --sparse --sort=name --owner=0 --group=0 -cJf "$here/control-planes/$2.tar.xz" .

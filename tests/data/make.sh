@@ -2,15 +2,8 @@
 # Stores a cluster that a released `ff` has written, for tests/tests/all/stored.rs: make.sh PATH/TO/ff NAME
 # Needs root, FUSE and xz.
 set -euo pipefail
-ff=$(realpath "$1")
 here=$(dirname "$(realpath "$0")")
-work=$(mktemp -d)
-trap 'run down >/dev/null || true; rm -rf "$work"' EXIT
-state=$work/state
-# The first three digits of the ports.
-ports=${PORT_PREFIX:-194}
-# Jobs inherit the caller's environment, so clear it.
-run() { env -i PATH=/usr/bin:/bin FIREFLY_HOST=host PASSWORD=stored-encrypted "$ff" --state "${as:-$state}" "$@"; }
+. "$here/cluster.sh"
 
 run up --port-base "${ports}00" --storage-servers 2 --agents 1
 run fs mount "$work/mnt"
@@ -68,9 +61,6 @@ for role in supervisor agent-1 scheduler meta manager storage-3 storage-4; do
     while kill -0 "$pid" 2>/dev/null; do sleep 0.1; done
 done
 
-trap 'rm -rf "$work"' EXIT
-rm -rf "$state"/logs/* "$state"/run/*
-# Placeholders for the addresses and paths of the machine that opens the archive.
-sed -i -e "s#$state#@STATE@#g" -e "s#127\.0\.0\.1:$ports\(..\)#@ADDRESS\1@#g" "$state"/cluster.toml "$state"/conf/*.toml
+make_portable
 tar -C "$state" --sparse --sort=name --owner=0 --group=0 -cf - . | xz -9e --lzma2=dict=256MiB >"$here/$2.tar.xz"
 ls -l "$here/$2.tar.xz"
