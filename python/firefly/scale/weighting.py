@@ -332,10 +332,11 @@ class Weighting:
             size = replace(size, settled=True)
         terms: list[Term] = []
         for loss in losses:
-            found = self.rules.find(loss, size)
+            found, known = self.rules.find(loss, size), len(self.rules.kinds)
             terms += self.rules.resolve(found, size)
             if mixing:
-                mixing.add(found)
+                # A newly classified sum takes in its divisor, and the next chunks will show it so.
+                mixing.add(found if len(self.rules.kinds) == known else self.rules.find(loss, size))
         # The errors about terms come first, because they give more specific advice.
         self.require_unmixed(losses)
         if examines and self.batch is None:
