@@ -448,14 +448,16 @@ impl World {
             committed.chain(pending).max()
         };
         // A removal may have become durable before anybody heard so.
-        let mut removed = Vec::new();
-        self.writing.retain(|(place, _), (chunk, _, removes)| {
+        // So may a write that recreates a removed chunk, with a lower version.
+        let (mut removed, mut written) = (Vec::new(), Vec::new());
+        self.writing.retain(|(place, _), (chunk, version, removes)| {
+            written.extend((place.target == target && !*removes).then_some((*chunk, *version)));
             removed.extend((place.target == target && *removes).then_some(*chunk));
             place.target != target
         });
         let durable: Vec<_> = self.truth_of_disk.range((target, FIRST)..=(target, LAST)).collect();
         let lost = durable.into_iter().find(|((_, chunk), (version, removes))| match held(*chunk) {
-            Some(held) => held < *version,
+            Some(held) => held < *version && !(*removes && written.contains(&(*chunk, held))),
             None => !removes && !removed.contains(chunk),
         });
         if let Some(((_, chunk), (version, _))) = lost {

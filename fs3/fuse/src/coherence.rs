@@ -203,6 +203,8 @@ impl Core {
         self.drop_pages(id).await;
         // The notification could reach the kernel after the reply to a local truncation.
         if !self.resizes.contains(id) && pages.may_raise_size(inode) {
+            // Before, for a short read meanwhile. After, because a reply meanwhile may have lowered the record.
+            pages.extended(id, size);
             self.notify_patiently("size", move |notifier| notifier.raise_size(INodeNo(id), size)).await;
             pages.extended(id, size);
         }

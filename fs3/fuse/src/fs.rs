@@ -22,9 +22,9 @@ use crate::ranks::{Claim, Ranks};
 use crate::read_queue::{MAX_BATCHED_READ_BYTES, QueuedRead, Start};
 use crate::rename_race::RenameRaces;
 use crate::ring_listener::Rings;
+use crate::short_reads::KernelSizes;
 use crate::snapshot_nodes::SnapshotNodes;
 use crate::stale_retry::StaleRetries;
-use crate::truncations::Truncations;
 use firefly_types::costs::{Cost, count};
 use firefly_types::key::KeyUsers;
 use fs3_client::{CallingThread, Fs3, InodeKind, NewNode, OpenMode, Source, WriteBuffer};
@@ -65,7 +65,7 @@ pub(crate) struct Core {
     /// The truncations, `fallocate` and `copy_file_range` calls. During one, the kernel may discard the size in a reply
     /// and report its own, which lacks other nodes' writes. So `getattr` waits for them.
     pub(crate) resizes: InFlight,
-    pub(crate) truncations: Truncations,
+    pub(crate) kernel_sizes: OnceLock<Arc<dyn KernelSizes>>,
     pub(crate) snapshot_nodes: SnapshotNodes,
     pub(crate) stale_retries: StaleRetries,
     pub(crate) rings: Rings,
@@ -98,7 +98,7 @@ impl Core {
             contention: Contention::default(),
             rename_races: RenameRaces::default(),
             resizes: InFlight::default(),
-            truncations: Truncations::default(),
+            kernel_sizes: OnceLock::new(),
             snapshot_nodes: SnapshotNodes::default(),
             stale_retries: StaleRetries::default(),
             rings: Rings::default(),
@@ -623,7 +623,6 @@ impl Core {
             return self.snapshot_nodes.forget(node, lookups);
         }
         self.locations.forget(node.0, lookups);
-        self.truncations.forget(node.0);
         self.known.pages.forget(node.unalias().unwrap_or(node).0);
     }
 
@@ -666,7 +665,7 @@ impl Core {
                 let read = async {
                     core.mappings.merged(id).await;
                     match fills_page_cache {
-                        true => core.read_pages(&file, (offset, size), direct, reply).await,
+                        true => core.read_pages(request.node(), &file, (offset, size), direct, reply).await,
                         false => core.read(&file, offset, size, direct, reply).await,
                     }
                 };

@@ -51,10 +51,10 @@ mod rename_race;
 mod ring;
 mod ring_listener;
 mod shared_memory;
+mod short_reads;
 mod snapshot_nodes;
 mod snapshots;
 mod stale_retry;
-mod truncations;
 
 pub use handover::{TakeOverError, take_over};
 pub use jobs::JobChanges;
@@ -62,3 +62,4 @@ pub use kernel::SimulatedKernel;
 #[cfg(any(test, fuzzing))]
 pub use kernel::fuzzing;
 pub use mount::{MountError, MountOptions, Mounted, SimulatedMount, mount};
+pub use short_reads::KernelSizes;

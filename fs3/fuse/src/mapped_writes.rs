@@ -5,17 +5,24 @@
 use crate::fs::Core;
 use crate::handles::Opened;
 use crate::io::reply_read;
-use crate::kernel::{Errno, FileHandle, ReplyData, ReplyWrite};
-use fs3_client::{Data, File};
+use crate::kernel::{Errno, FileHandle, INodeNo, ReplyData, ReplyWrite};
+use crate::short_reads::PageRead;
+use fs3_client::File;
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The memory for the originals of all files. Beyond it, the kernel must drop pages.
 static MAX_ORIGINAL_BYTES: LazyLock<u64> = LazyLock::new(|| firefly_types::memory::usable_bytes() / 32);
+
+/// A local change that waits for the read's locked pages keeps the kernel from taking any size.
+const MAX_SHORT_READ_WAIT: Duration = Duration::from_secs(30);
 
 impl Core {
     /// A read into the page cache.
     pub(crate) async fn read_pages(
         self: &Arc<Self>,
+        node: INodeNo,
         file: &File,
         (offset, size): (u64, u32),
         direct: bool,
@@ -27,20 +34,27 @@ impl Core {
             let _ = file.revalidate().await;
         }
         let is_tracked = self.mappings.begin_read(file, offset..offset.saturating_add(size.into()));
-        let read = if is_tracked {
+        if is_tracked {
             self.contention.mark(id);
-            let data = file.read_at(offset, size as usize, direct).await;
-            data.inspect(|data| self.mappings.track(id, offset, size as usize, data))
-                .map(|data| [data, Data::Owned(Vec::new())])
-        } else {
-            file.read_parts(offset, size as usize, direct).await
+        }
+        let mut page_read = PageRead::new(&self.known.pages, self.kernel_sizes.get(), node.0);
+        let mut short_since = None;
+        let read = loop {
+            let read = file.read_parts(offset, size as usize, direct).await;
+            let length = read.as_ref().map_or(size as usize, |[first, second]| first.len() + second.len());
+            if length == size as usize || page_read.may_end_at(offset + length as u64).await {
+                break read;
+            }
+            if short_since.get_or_insert_with(Instant::now).elapsed() > MAX_SHORT_READ_WAIT {
+                tracing::warn!(
+                    inode = id,
+                    "read failed, because the kernel has not taken the file's smaller size"
+                );
+                return reply.error(Errno::EIO);
+            }
         };
-        let length = read.as_ref().map_or(size.into(), |[first, second]| (first.len() + second.len()) as u64);
-        if length < size.into()
-            && let Err(error) =
-                self.truncations.wait(self.locations.mount_point(), file, offset + length).await
-        {
-            return reply.error(error);
+        if is_tracked && let Ok([first, second]) = &read {
+            self.mappings.track(id, offset, size as usize, &[&**first, second].concat());
         }
         reply_read(file, (offset, size), read, reply);
         if is_tracked && let Some(largest) = self.mappings.excess(*MAX_ORIGINAL_BYTES) {

@@ -3,6 +3,7 @@
 use crate::fs::Core;
 use crate::handover::{HandoverListener, hand_over};
 use crate::kernel::{MountConfig, Session, Simulated, SimulatedKernel};
+use crate::short_reads::KernelSizes;
 use firefly_metrics::Registration;
 use fs3_client::Fs3;
 use fs3ring::layout::Address;
@@ -189,10 +190,11 @@ impl SimulatedMount {
     pub fn new(
         fs: Arc<Fs3>,
         options: MountOptions,
-        kernel: SimulatedKernel,
+        (kernel, sizes): (SimulatedKernel, Arc<dyn KernelSizes>),
         request: &[u8],
     ) -> io::Result<Self> {
         let core = Arc::new(Core::new(fs, tokio::runtime::Handle::current(), options));
+        core.kernel_sizes.get_or_init(|| sizes);
         crate::coherence::connect(&core);
         let ready = |notifier| core.set_notifier(notifier);
         Ok(Self(Simulated::begin(core.clone(), kernel, request, ready)?))
@@ -216,6 +218,7 @@ impl Mounted {
     pub(crate) fn new(core: Arc<Core>, session: Session, door: Option<HandoverListener>) -> Self {
         core.ranks.publish(&session.mount_point().device());
         core.locations.set_mount_point(session.mount_point());
+        core.kernel_sizes.get_or_init(|| Arc::new(session.mount_point()));
         let offers = crate::metrics::offer(&core, session.path());
         Self { core, session: Some(session), door, _offers: offers }
     }

@@ -215,16 +215,15 @@ impl Core {
         let asked = self.fs.asking();
         let _resize = change.length.map(|_| self.resizes.begin(id));
         let changing = self.changing(id);
-        // An alias is another inode to the kernel, and has no pages.
-        let truncating = (change.length.is_some() && !caller.is_alias()).then(|| self.truncations.begin(id));
-        let changed = self.fs.setattr(&caller.credentials(&self.fs), id, &change).await;
-        if let (Some(truncating), Ok(inode)) = (truncating, &changed) {
-            truncating.succeeded(inode);
+        if change.length.is_some() {
+            self.known.pages.doubt_size(id);
         }
+        let changed = self.fs.setattr(&caller.credentials(&self.fs), id, &change).await;
         drop(changing);
         self.changed_here();
         if change.length.is_some() {
             self.known.changed(id);
+            self.known.pages.doubt_size(id);
         }
         if caller.is_alias() {
             self.drop_pages(id).await;

@@ -57,6 +57,8 @@ struct CachedFile {
     newest: u64,
     /// An upper bound of the kernel's file size.
     max_size: u64,
+    /// The kernel may not have taken the reply that lowered `max_size`.
+    is_size_in_doubt: bool,
     access: [u32; 4],
     /// The kernel may have discarded the reply with `access`.
     is_access_in_doubt: bool,
@@ -74,6 +76,7 @@ impl CachedFile {
             is_reusable: false,
             newest: pages.version,
             max_size,
+            is_size_in_doubt: false,
             access: UNKNOWN_ACCESS,
             is_access_in_doubt: false,
             access_changed_at: None,
@@ -163,6 +166,25 @@ impl PageCache {
         self.with(id, |file| file.refresh_lock.get_or_insert_default().clone())
     }
 
+    /// For a local truncation. The file may be opened for reading before the kernel has applied it.
+    pub(crate) fn doubt_size(&self, id: u64) {
+        self.adopt_unknown(id);
+        self.with(id, |file| file.is_size_in_doubt = true);
+    }
+
+    /// If the kernel's size may be above `length`: the version to pass to [`Self::found_size`].
+    pub(crate) fn may_exceed(&self, id: u64, length: u64) -> Option<u64> {
+        self.with(id, |file| (file.is_size_in_doubt || file.max_size > length).then_some(file.newest))?
+    }
+
+    /// Records the size that the kernel had at some time after `version` was the newest.
+    pub(crate) fn found_size(&self, id: u64, version: u64, size: u64) {
+        self.with(id, |file| {
+            file.max_size = file.max_size.max(size);
+            file.is_size_in_doubt &= file.newest != version || file.max_size == UNKNOWN_SIZE;
+        });
+    }
+
     /// False: a newer reply has reported a smaller size.
     pub(crate) fn may_raise_size(&self, inode: &Inode) -> bool {
         self.with(inode.inode_id, |file| inode.version >= file.newest || inode.length <= file.max_size)
@@ -189,6 +211,7 @@ impl PageCache {
                     (inode.length < file.max_size && file.max_size != UNKNOWN_SIZE).then(Instant::now);
             }
             if inode.version >= file.newest {
+                file.is_size_in_doubt |= inode.length < file.max_size && file.max_size != UNKNOWN_SIZE;
                 file.max_size = if is_changing { file.max_size.max(inode.length) } else { inode.length };
                 file.newest = inode.version;
                 if !file.has_access_of(inode) {
@@ -275,6 +298,20 @@ mod tests {
         cache.refreshed(&private(2));
         tokio::time::advance(REPLY_DELIVERY_TIMEOUT).await;
         assert!(!cache.should_refresh(&private(3), Purpose::Attributes));
+    }
+
+    #[test]
+    fn a_smaller_size_is_in_doubt_until_the_kernel_has_shown_it() {
+        let cache = opened();
+        assert_eq!([9, 10].map(|length| cache.may_exceed(5, length)), [Some(1), None]);
+        cache.replied(&file(2, 4), false);
+        cache.found_size(5, 1, 4);
+        assert_eq!(cache.may_exceed(5, 4), Some(2));
+        cache.found_size(5, 2, 10);
+        assert!(cache.may_exceed(5, 4).is_some() && !cache.should_refresh(&file(2, 4), Purpose::Size));
+        cache.replied(&file(2, 4), false);
+        cache.found_size(5, 2, 4);
+        assert_eq!(cache.may_exceed(5, 4), None);
     }
 
     #[test]

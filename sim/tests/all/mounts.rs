@@ -159,9 +159,12 @@ fn all_hold(outcomes: &[(u64, Outcome)], settings: &str, wanted: &[&str]) {
 #[test]
 fn promises_hold_for_regression_seeds() {
     let plain = [14, 63, 716, 735, 1092, 1105, 1423, 2086, 2989, 4774, 22180, 22790, 31152, 38132];
-    for (seed, clones) in
-        plain.map(|seed| (seed, false)).into_iter().chain([(39, true), (708, true), (1432, true)])
-    {
+    for (seed, clones) in plain.map(|seed| (seed, false)).into_iter().chain([
+        (39, true),
+        (293, true),
+        (708, true),
+        (1432, true),
+    ]) {
         let violation = simulate(Options { seed, clones, ..Options::default() }).violation;
         assert!(violation.is_none(), "seed {seed}: {}", violation.unwrap_or_default());
     }

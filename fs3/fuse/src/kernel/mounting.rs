@@ -2,7 +2,7 @@
 
 use super::channel::Channel;
 use super::types::{Generation, INodeNo};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, statx};
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, fsconfig_create,
     fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, move_mount, open_tree, unmount,
@@ -89,11 +89,11 @@ impl MountPoint {
         .await
     }
 
-    /// The attributes that the kernel has now, without a request for them.
-    pub(crate) async fn cached_attributes(&self, node: INodeNo, generation: Generation) -> io::Result<Statx> {
+    /// The size that the kernel has now, without a request for it.
+    pub(crate) async fn cached_size(&self, node: INodeNo, generation: Generation) -> io::Result<u64> {
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
         self.with_root(move |root| {
-            Ok(statx(open_by_handle(&root, node, generation)?, "", flags, StatxFlags::BASIC_STATS)?)
+            Ok(statx(open_by_handle(&root, node, generation)?, "", flags, StatxFlags::SIZE)?.stx_size)
         })
         .await
     }

@@ -16,8 +16,8 @@ use crate::posix::{Call, Errno, Fd, OpenFlags, Reply};
 use cache::{DentryKey, State, missing, take};
 use firefly_types::lock;
 use fs3_client::Fs3;
-use fs3_fuse::{MountOptions, SimulatedMount};
-use futures::future::LocalBoxFuture;
+use fs3_fuse::{KernelSizes, MountOptions, SimulatedMount};
+use futures::future::{BoxFuture, LocalBoxFuture};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, oneshot};
@@ -67,6 +67,23 @@ pub(super) struct Kernel {
     verbose: bool,
 }
 
+/// The mount's own calls of `statx`.
+struct Sizes(Weak<Kernel>);
+
+impl KernelSizes for Sizes {
+    fn get(&self, inode: u64) -> BoxFuture<'_, Option<u64>> {
+        Box::pin(async move { Some(self.0.upgrade()?.state().size(inode)) })
+    }
+
+    fn refresh(&self, inode: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(kernel) = self.0.upgrade() {
+                let _ = kernel.fetch_attributes(inode, None).await;
+            }
+        })
+    }
+}
+
 fn open_flags(how: OpenFlags, flags: Flags) -> u32 {
     [(how.truncate, O_TRUNC), (flags.appends, O_APPEND), (flags.synced, O_SYNC)].into_iter().fold(
         if flags.only_reads { 0 } else { O_RDWR },
@@ -91,13 +108,12 @@ impl Kernel {
         let minor = if has_epochs { 44 } else { 42 };
         let offer = Body::default().u32(7).u32(minor).u32(1 << 20).u32(u32::MAX).u32(u32::MAX);
         let request = offer.bytes(&[0; 44]).request(opcode::INIT, 2, 0, 0);
-        let mount = SimulatedMount::new(
-            fs,
-            MountOptions { relaxed_close, ..MountOptions::default() },
-            Arc::new(taker),
-            &request,
-        );
-        Arc::new(Self { mount: mount.expect("a simulated mount"), state, network, node, verbose })
+        Arc::new_cyclic(|this| {
+            let options = MountOptions { relaxed_close, ..MountOptions::default() };
+            let mount =
+                SimulatedMount::new(fs, options, (Arc::new(taker), Arc::new(Sizes(this.clone()))), &request);
+            Self { mount: mount.expect("a simulated mount"), state, network, node, verbose }
+        })
     }
 
     fn state(&self) -> std::sync::MutexGuard<'_, State> {

@@ -119,13 +119,14 @@ impl Kernel {
 
     /// The attributes, fetched again if they have expired (`fuse_update_get_attr`).
     pub(super) async fn attributes(&self, inode: u64, handle: Option<u64>) -> Result<Attributes> {
-        let asked = {
-            let state = self.state();
-            if state.has_valid_attributes(inode) {
-                return Ok(state.inodes[&inode].attributes);
-            }
-            state.versions
-        };
+        if self.state().has_valid_attributes(inode) {
+            return Ok(self.state().inodes[&inode].attributes);
+        }
+        self.fetch_attributes(inode, handle).await
+    }
+
+    pub(super) async fn fetch_attributes(&self, inode: u64, handle: Option<u64>) -> Result<Attributes> {
+        let asked = self.state().versions;
         let body = Body::default().u32(handle.is_some().into()).u32(0).u64(handle.unwrap_or(0));
         let apply = move |state: &mut State, found: &[u8]| state.apply(&Fields(found).attr_out(inode), asked);
         Ok(Fields(&self.request_and(opcode::GETATTR, inode, body, apply).await?).attr_out(inode))
