@@ -7,8 +7,9 @@ from dataclasses import replace
 import pytest
 import torch
 from firefly import scale
+from firefly.scale.results import gather_results
 from harness import run
-from scale_compare import Case, sgd
+from scale_compare import Case, sgd, whole
 from test_scale_defaults import pairs, tower
 from torch.nn import functional as F
 from torch.utils.data import default_collate
@@ -212,6 +213,66 @@ def test_losses_that_depend_on_the_position_are_refused():
             loop(reducing(lambda losses, *_: losses[: len(losses) // 2].mean(), first=2))
         for each in map(reducing, by_sample_or_output):
             torch.testing.assert_close(loop(each, data=cyclic, size=8), loop(each, None, cyclic, 8))
+
+    run(2, body)
+
+
+def test_coupling_that_starts_later_is_refused():
+    def adding(extra, weight=lambda step: step >= 2):
+        def body(model, inputs, target, step):
+            output = model(inputs)
+            loss = F.mse_loss(output, target)
+            (loss + weight(step) * extra(output) if weight(step) else loss).backward()
+
+        return body
+
+    def contrastive(output):
+        return F.cross_entropy(output @ output.T, torch.arange(len(output)))
+
+    def body(rank):
+        with pytest.raises(scale.PlanError, match="neither a mean nor a sum"):
+            loop(adding(contrastive, lambda step: step / 3))
+        with pytest.raises(scale.PlanError, match="depends on the outputs for the others"):
+            loop(adding(lambda output: F.triplet_margin_loss(output, -output, output.roll(1, 0))))
+        # Each rank has as many samples as there are outputs.
+        with pytest.raises(scale.PlanError, match="takes 2 of this rank's 4 samples by their position"):
+            loop(adding(lambda output: output[: len(output) // 2].square().mean()), size=8)
+        harmless = adding(lambda output: output.logsumexp(1).square().mean())
+        for plan in "dp=2", "zero=3":
+            torch.testing.assert_close([*map(whole, loop(harmless, plan))], loop(harmless, None))
+
+    run(2, body)
+
+
+def test_a_count_that_may_be_clamped_is_right_or_refused():
+    # In each batch of 12, the first rank has no positive sample or one, and the second has three.
+    data = [
+        (inputs, target.abs() * (1 if at % 12 > 8 or at == 12 else -1)) for at, (inputs, target) in enumerate(pairs(24))
+    ]
+
+    def dividing(total):
+        def body(model, inputs, target, step):
+            positive = target[:, 0] > 0
+            (total((model(inputs) - target).square().sum(1), positive) / positive.sum().clamp(min=1)).backward()
+
+        return body
+
+    def globally(model, inputs, target, step):
+        count = gather_results((target[:, 0] > 0).sum(), None, None).sum()
+        ((model(inputs) - target).square().sum() / count.clamp(min=1)).backward()
+
+    def over_time(model, inputs, target, step):
+        output = model(inputs)
+        (sum(F.mse_loss(output[:, at], target[:, at]) for at in range(4)) / 4).backward()
+
+    def body(rank):
+        for total in lambda losses, mask: losses[mask].sum(), lambda losses, mask: (losses * mask).sum():
+            torch.testing.assert_close(loop(dividing(total), data=data), loop(dividing(total), None, data))
+        everything = dividing(lambda losses, _: losses.sum())
+        torch.testing.assert_close(loop(globally, data=data, reduction="sum"), loop(everything, None, data))
+        torch.testing.assert_close(loop(over_time, data=pairs(14), size=7), loop(over_time, None, pairs(14), 7))
+        with pytest.raises(scale.PlanError, match="may be a clamped 0"):
+            loop(everything, data=data[:6] * 2)
 
     run(2, body)
 

@@ -1,7 +1,7 @@
 """The check that a loss which a custom loop computes from the model's outputs treats each sample on its own."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Sequence
 from itertools import islice
 from typing import Any
 
@@ -12,7 +12,7 @@ from torch.autograd.graph import GradientEdge
 from .graph import inputs_of, is_regulariser, walk
 from .tree import map_tensors, tensors
 
-__all__ = ["Outputs", "takes_output"]
+__all__ = ["Outputs", "compares_all_pairs", "takes_output"]
 
 # The operations of a cross entropy, whose second derivatives would take several copies of the logits.
 _HARMLESS = re.compile(
@@ -20,6 +20,8 @@ _HARMLESS = re.compile(
 )
 # Without marked outputs, the search for pairs of samples would continue through the model.
 _MAX_LOSS_NODES = 32
+# So many different losses are examined, each if it comes again within so many backward passes.
+_MAX_LOSSES, _MAX_WAITS = 32, 200
 
 
 class _Alias(torch.autograd.Function):
@@ -39,6 +41,32 @@ class Outputs:
 
     def __init__(self) -> None:
         self._shapes: dict[Any, torch.Size] = {}
+        # The operations of each loss so far, and whether it has been examined.
+        self._examined: dict[frozenset[str], bool] = {}
+        self._waits = 0
+
+    @property
+    def wants_marks(self) -> bool:
+        """Whether a loss that began after the first steps is still to be examined."""
+        return self._waits > 0
+
+    def clear(self) -> None:
+        self._shapes = {}
+
+    def note_examined(self, operations: frozenset[str]) -> None:
+        self._examined[operations] = True
+
+    def later_coupling(self, operations: frozenset[str], losses: Sequence[torch.Tensor], samples: int) -> str | None:
+        """Like `coupling`, after the first steps. A loss with new operations is examined when it comes again."""
+        self._waits -= self.wants_marks
+        if operations not in self._examined and len(self._examined) < _MAX_LOSSES:
+            self._examined[operations], self._waits = False, _MAX_WAITS
+        if self._examined.get(operations, True) or not self._shapes:
+            self._shapes = {}
+            return None
+        self.note_examined(operations)
+        self._waits *= not all(self._examined.values())
+        return self.coupling(losses, samples)
 
     def mark(self, arguments: Any, output: Any) -> Any:
         """Returns `output` with tensors at which the examination of a loss stops."""
@@ -59,8 +87,9 @@ class Outputs:
         shapes, self._shapes = self._shapes, {}
         if samples == 1:
             return None
-        nodes = list(walk((loss.grad_fn for loss in losses), shapes))
-        if any(_pairs_samples(node, samples) for node in nodes[:_MAX_LOSS_NODES]):
+        roots = [loss.grad_fn for loss in losses]
+        nodes = list(walk(roots, shapes))
+        if compares_all_pairs(roots, samples, shapes):
             return "the loss compares each sample with all others, as a contrastive loss does"
         used = {source: shapes[source] for node in nodes for source, _ in node.next_functions if source in shapes}
         before = [
@@ -76,6 +105,10 @@ class Outputs:
             # Some operations have no second derivative.
             return None
         return "the loss of one sample depends on the outputs for the others" if coupled else None
+
+
+def compares_all_pairs(roots: Iterable[Any], samples: int, stop: Container[Any] = ()) -> bool:
+    return samples > 1 and any(_pairs_samples(node, samples) for node in islice(walk(roots, stop), _MAX_LOSS_NODES))
 
 
 def takes_output(node: Any) -> bool:

@@ -32,7 +32,7 @@ _INDEXING = re.compile("item__|index|gather|scatter|take|select|repeat|pack")
 # These can change a tensor without changing its version.
 _ESCAPING = re.compile("numpy|__array__|dlpack|data_ptr|storage|distributed|c10d")
 _SCALING = re.compile("mul|div")
-_ADDING = re.compile("add|sub|mul|lerp")
+_ADDING = re.compile("add|sub|(?<!mat)mul|lerp")
 _CUTTING = re.compile("chunk|split|narrow")
 # In each later batch, only so many known operations run with variants. That bounds the cost of a long augmentation.
 _MAX_REPEATS = 8
@@ -264,7 +264,7 @@ class Mixing:
                 if (
                     fits
                     and each not in self._states
-                    and len((values := each.flatten()[:64]).unique()) > len(values) / 2 > 2
+                    and len((values := each.flatten()[:64]).unique()) > max(2, len(values) / 2)
                 ):
                     self.noise.add(checksum(each))
 

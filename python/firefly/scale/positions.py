@@ -29,6 +29,12 @@ class Parts:
         self._rows: int | None = None
         # For each term, the number of samples in each of its parts, and the weight of one of them.
         self._found: dict[str, list[tuple[int, float]]] = {}
+        self._operations: set[str] = set()
+
+    def take_operations(self) -> frozenset[str]:
+        """Returns the loop's operations in the terms since the last call, without the marks on the model's outputs."""
+        operations, self._operations = self._operations, set()
+        return frozenset(name for name in operations if not name.startswith("_"))
 
     def enter_model(self, rows: int | None) -> None:
         self._began, self._rows = _next_node(), rows
@@ -74,6 +80,7 @@ class Parts:
             elif rows := self._sliced(node, index):
                 found[edge] = rows
             else:
+                self._operations.add(node.name())
                 factors += self._factors(node)
                 pending += node.next_functions
         return None if None in found.values() else sum(filter(None, found.values()))
@@ -86,19 +93,22 @@ class Parts:
         if not node.name().startswith(("SliceBack", "SplitBack", "SplitWithSizesBack")):
             return None
         rows = node._input_metadata[index].shape[0]
-        return rows if rows < self._samples and self._shape_by_samples(node) else None
+        if rows >= self._samples or not (shape := self._shape_by_samples(node)):
+            return None
+        # If the second dimension has the same length, the first may be time, which a loss shifts by one.
+        return None if shape[1:2] == (self._samples,) and rows == self._samples - 1 else rows
 
     def _factors(self, node: Any) -> list[torch.Tensor]:
         factor = constant_factor(node)
         fits = isinstance(factor, torch.Tensor) and factor.shape[:1] == (self._samples,)
-        return [factor] if fits and len(self._shape_by_samples(node)) == factor.ndim else []
+        shape = self._shape_by_samples(node) if fits else ()
+        return [factor] if fits and len(shape) == factor.ndim and self._samples not in shape[1:2] else []
 
     def _shape_by_samples(self, node: Any) -> tuple[int, ...]:
         """Returns the shape of a node's input if that has a row for each sample."""
         source, place = next(edge for edge in node.next_functions if edge[0])
         shape = tuple(source._input_metadata[place].shape)
-        # If the second dimension has the same length, the first may be time.
-        if shape[:1] != (self._samples,) or self._samples in shape[1:2] or hasattr(source, "variable"):
+        if shape[:1] != (self._samples,) or hasattr(source, "variable"):
             return ()
         # The number of classes or tasks may equal that of the samples, above all in an epoch's last batch.
         while source and not self._call_of(source):

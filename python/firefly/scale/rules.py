@@ -11,10 +11,10 @@ import torch
 import torch.distributed as dist
 from torch.autograd.function import BackwardCFunction
 
-from .coupling import takes_output
+from .coupling import compares_all_pairs, takes_output
 from .graph import inputs_of
 from .plan import PlanError
-from .terms import Kind, Size, Term, as_sum, find_terms, mask_share
+from .terms import Kind, Size, Term, as_sum, find_terms, mask_share, summed_count
 from .tree import checksum, local, tensors
 from .world import gather
 
@@ -207,6 +207,11 @@ class Rules:
         if self.stated or kind is not Kind.MEAN or term.count is None:
             count = size.samples if kind is Kind.SAMPLES and not self.stated else size.labels
             return replace(term, kind=Kind.LABELS, count=count)
+        if term.count == 1 != size.labels and term.name.startswith("Div") and self.exact:
+            # Scripts clamp a count of 0 to 1.
+            if (count := summed_count(term)) is None:
+                raise _clamped(term.name)
+            return replace(term, kind=kind, count=count)
         return replace(term, kind=kind)
 
     def _shared(self, place: int, term: Term, size: Size) -> Term:
@@ -239,6 +244,8 @@ class Rules:
         """Returns the kind of a term that no trial has classified."""
         if self.compiled and term.name.startswith("Compiled"):
             return self.compiled
+        if self.exact and compares_all_pairs([term.node], size.samples):
+            return Kind.COUPLED
         if self.reduction == "sum" and term.kind is not Kind.COUPLED:
             return Kind.SUM
         # The graph does not show what the weights of a weighted mean were divided by.
@@ -262,6 +269,14 @@ def _is_averaged_twice(means: Sequence[tuple[int, float, float]]) -> bool:
 
 def _averaged_twice(name: str) -> PlanError:
     return not_equal(f"the loss ({name}) is a mean, and is divided by this rank's number of samples once more")
+
+
+def _clamped(name: str) -> PlanError:
+    return PlanError(
+        f"cannot weigh the loss ({name}): this part of the batch divides it by a count of 1, which may be a clamped 0. In "
+        "a custom loop, divide by the count of the global batch, `run.gather(count).sum().clamp(min=1)`, and pass "
+        '`reduction="sum"` to run.shard'
+    )
 
 
 def _coupled(name: str) -> PlanError:

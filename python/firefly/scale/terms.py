@@ -25,7 +25,7 @@ from .graph import (
     source_of,
 )
 
-__all__ = ["Kind", "Scalars", "Size", "Term", "as_sum", "find_terms", "mask_share"]
+__all__ = ["Kind", "Scalars", "Size", "Term", "as_sum", "find_terms", "mask_share", "summed_count"]
 
 _MEAN_REDUCTION, _SUM_REDUCTION = 1, 2
 _REDUCTIONS = re.compile("Sum|Nansum|Mean|Dot|Bmm|.*Loss|BinaryCrossEntropy")
@@ -311,6 +311,24 @@ def mask_share(term: Term) -> float | None:
     return number(mask.float().mean()) if isinstance(mask, torch.Tensor) else None
 
 
+def summed_count(term: Term) -> int | None:
+    """For a sum that was divided by 1, returns whether it has 0 or 1 elements. None: they are not what was counted."""
+    for node in islice(chain(term.node), 1, 5):
+        if node.name().startswith("NllLoss") and node._saved_reduction == _SUM_REDUCTION:
+            count = number(node._saved_total_weight)
+        elif node.name().startswith("IndexBack"):
+            count = node._input_metadata[0].shape[0]
+        elif node.name().startswith("MaskedFillBack"):
+            count = number((~node._saved_mask).sum())
+        elif isinstance(mask := constant_factor(node), torch.Tensor) and mask.ndim:
+            count = number(mask.sum())
+        else:
+            continue
+        if count in (0, 1):
+            return int(count)
+    return None
+
+
 def _ranks_samples(node: Any, size: Size) -> bool:
     """Returns whether a node selects among the samples or tokens of a batch, as in the mining of hard examples."""
     if not node.name().startswith(("TopkBack", "SortBack")) or size.samples == 1:
@@ -344,7 +362,10 @@ def _scaled_sum(node: Any, operand: Any, shape: torch.Size, size: Size) -> Term 
 def _averaged(node: Any, terms: list[Term], divisor: float, size: Size) -> list[Term]:
     """Recognises a loss that a Python loop computes for each sample, and then averages."""
     alike = len(terms) == divisor == size.samples and len({term.name for term in terms}) == 1
-    if alike and (size.samples > 2 or re.search("Select|Unbind", terms[0].name)):
+    # The loop may also run over as many time steps as there are samples.
+    if alike and (
+        row_of(terms[0].node, size.samples) if re.search("Select|Unbind", terms[0].name) else size.samples > 2
+    ):
         return [Term(node, Kind.SAMPLES)]
     terms = [
         replace(term, factor=term.factor / (divisor or 1), numbers=term.numbers / (divisor or 1)) for term in terms

@@ -293,7 +293,8 @@ class Weighting:
             Weighting.automatic, self._current = True, None
 
     def stop_examining(self) -> None:
-        self.examined, self._outputs = _MAX_EXAMINED, Outputs()
+        self.examined = _MAX_EXAMINED
+        self._outputs.clear()
 
     @torch.compiler.disable
     def after_forward(self, module: Any, args: Any, kwargs: Any, output: Any) -> Any:
@@ -305,7 +306,7 @@ class Weighting:
         if not self.automatic or not torch.is_grad_enabled():
             return None
         self._arguments = args, kwargs
-        return self._outputs.mark((args, kwargs), output) if self._examines() else None
+        return self._outputs.mark((args, kwargs), output) if self._examines() or self._outputs.wants_marks else None
 
     def _examines(self) -> bool:
         return self.examined < _MAX_EXAMINED and not is_dry_run()
@@ -339,6 +340,12 @@ class Weighting:
                 mixing.add(found if len(self.rules.kinds) == known else self.rules.find(loss, size))
         # The errors about terms come first, because they give more specific advice.
         self.require_unmixed(losses)
+        if mixing and mixing.parts:
+            operations = mixing.parts.take_operations()
+            if examines:
+                self._outputs.note_examined(operations)
+            elif problem := self._outputs.later_coupling(operations, losses, size.samples):
+                raise not_equal(problem)
         if examines and self.batch is None:
             self.rules.require_distinct(self._arguments, self._group)
         if watched := self._accumulation if self.rules.unstated and self.batch and not self.microbatch else None:
