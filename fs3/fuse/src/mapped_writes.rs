@@ -42,7 +42,7 @@ impl Core {
         let read = loop {
             let read = file.read_parts(offset, size as usize, direct).await;
             let length = read.as_ref().map_or(size as usize, |[first, second]| first.len() + second.len());
-            if length == size as usize || page_read.may_end_at(offset + length as u64).await {
+            if length == size as usize || page_read.may_end_at(file, offset + length as u64).await {
                 break read;
             }
             if short_since.get_or_insert_with(Instant::now).elapsed() > MAX_SHORT_READ_WAIT {

@@ -6,6 +6,7 @@
 
 use crate::kernel::{Generation, INodeNo, MountPoint};
 use crate::page_cache::{PageCache, REPLY_DELIVERY_TIMEOUT};
+use fs3_client::File;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Asking the kernel opens the mount's root, which waits during an outage.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Another node can append for ever, but the kernel learns of that only after the read.
+const MAX_GROWTHS: u32 = 3;
 
 /// The sizes that the kernel has for its files.
 pub trait KernelSizes: Send + Sync {
@@ -43,15 +47,25 @@ pub(crate) struct PageRead<'a> {
     kernel: Option<&'a Arc<dyn KernelSizes>>,
     id: u64,
     refresh: Option<JoinHandle<()>>,
+    growths: u32,
 }
 
 impl<'a> PageRead<'a> {
     pub(crate) fn new(pages: &'a PageCache, kernel: Option<&'a Arc<dyn KernelSizes>>, id: u64) -> Self {
-        Self { pages, kernel, id, refresh: None }
+        Self { pages, kernel, id, refresh: None, growths: 0 }
     }
 
-    /// Whether the read may end at `end`. If not, read again, because the file may have grown meanwhile.
-    pub(crate) async fn may_end_at(&mut self, end: u64) -> bool {
+    /// Whether the read may end at `end`. If not, read again.
+    pub(crate) async fn may_end_at(&mut self, file: &File, end: u64) -> bool {
+        if !self.kernel_size_fits(end).await {
+            return false;
+        }
+        // An append that waits for the read's pages raises the size as soon as they are free.
+        self.growths += 1;
+        file.attributes().length <= end || self.growths > MAX_GROWTHS
+    }
+
+    async fn kernel_size_fits(&mut self, end: u64) -> bool {
         let id = self.id;
         let (Some(version), Some(kernel)) = (self.pages.may_exceed(id, end), self.kernel) else {
             return true;
