@@ -82,11 +82,11 @@ fn promises_of_snapshots_hold_through_restores() {
 }
 
 /// In 1182, switching a file to its encoded data fails repeatedly, which once leaked each attempt's chunks. In 983 and
-/// 1342, a write to a clone takes over its shared data while its client reconnects. In the others, a client commits a write
-/// after a restore that has undone the write's chunks.
+/// 1342, a write to a clone takes over its shared data while its client reconnects. In 1838, a damaged file is rewritten
+/// and renamed during `fsck`. In the others, a client commits a write after a restore that has undone the write's chunks.
 #[test]
 fn promises_hold_for_regression_seeds() {
-    for seed in [983, 1182, 1342, 2251, 2448, 2627, 2805] {
+    for seed in [983, 1182, 1342, 1838, 2251, 2448, 2627, 2805] {
         assert_eq!(simulate(options(seed)).violation, None, "seed {seed}");
     }
     // In 1309, a client repeats its request for exclusive access to an erasure-coded file.

@@ -45,6 +45,8 @@ struct Check<'a> {
     metadata: Metadata<'a>,
     storage: Storage<'a>,
     progress: &'a (dyn Fn(Progress) + Sync),
+    /// The inode and version of each file that was found damaged.
+    damaged_versions: std::sync::Mutex<Vec<(u64, u64)>>,
 }
 
 impl Fs3 {
@@ -132,7 +134,12 @@ impl Fs3 {
 
 impl<'a> Check<'a> {
     fn new(fs: &'a Fs3, who: &'a Credentials, progress: &'a (dyn Fn(Progress) + Sync)) -> Self {
-        Self { metadata: Metadata::new(fs, who), storage: Storage::new(&fs.shared.io), progress }
+        Self {
+            metadata: Metadata::new(fs, who),
+            storage: Storage::new(&fs.shared.io),
+            progress,
+            damaged_versions: Default::default(),
+        }
     }
 
     /// Lists all files, then all chunks, and joins them. In this order a chunk that a file needs was durable before it is looked
@@ -177,7 +184,7 @@ impl<'a> Check<'a> {
             }
         }
         report.damaged_files.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(())
+        self.drop_repaired(report).await
     }
 
     fn note_unchecked(&self, report: &mut Report) {

@@ -11,7 +11,7 @@ use crate::FsError;
 use crate::maintenance::orphans::reconstruct;
 use crate::parallel::all;
 use firefly_proto::meta::ListedFile;
-use firefly_types::{ChainId, DataId, Generation};
+use firefly_types::{ChainId, DataId, Generation, lock};
 use fs3_core::shares::Data;
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
@@ -61,6 +61,26 @@ impl Check<'_> {
         Ok(())
     }
 
+    /// Drops the damaged files that were rewritten or deleted while their paths were looked up.
+    pub(super) async fn drop_repaired(&self, report: &mut Report) -> Result<(), FsError> {
+        let (damaged, mut repaired) = (std::mem::take(&mut *lock(&self.damaged_versions)), BTreeSet::new());
+        for files in damaged.chunks(BATCH) {
+            let check = |&(id, version): &(u64, u64)| -> BoxFuture<'_, Result<Option<u64>, FsError>> {
+                Box::pin(async move {
+                    let now = self.metadata.file(id).await?.and_then(|file| file.inode);
+                    let has_changed = now.is_none_or(|inode| inode.version != version);
+                    Ok((has_changed && matches!(self.verify_file(id, false).await?, Outcome::Clean))
+                        .then_some(id))
+                })
+            };
+            for id in all(files.iter().map(check).collect::<Vec<_>>()).await {
+                repaired.extend(id?);
+            }
+        }
+        report.damaged_files.retain(|file| !repaired.contains(&file.name.inode_id));
+        Ok(())
+    }
+
     async fn verify_file(&self, id: u64, is_oversized: bool) -> Result<Outcome, FsError> {
         let mut trial = FileTrial::default();
         loop {
@@ -73,8 +93,10 @@ impl Check<'_> {
                 Verdict::Busy => return Ok(Outcome::Busy(id)),
                 Verdict::Repeat => tokio::time::sleep(ROUND_PAUSE).await,
                 Verdict::Confirmed(findings) => {
-                    let (name, length) =
-                        (FileName::unresolved(id), before.inode.map_or(0, |inode| inode.length));
+                    let (length, version) =
+                        before.inode.map_or((0, 0), |inode| (inode.length, inode.version));
+                    lock(&self.damaged_versions).push((id, version));
+                    let name = FileName::unresolved(id);
                     return Ok(Outcome::Damaged(DamagedFile { name, length, findings }));
                 }
             }
