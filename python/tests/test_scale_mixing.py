@@ -273,6 +273,10 @@ def test_a_count_that_may_be_clamped_is_right_or_refused():
         torch.testing.assert_close(loop(over_time, data=pairs(14), size=7), loop(over_time, None, pairs(14), 7))
         with pytest.raises(scale.PlanError, match="may be a clamped 0"):
             loop(everything, data=data[:6] * 2)
+        running = scale.start("dp=2")
+        running.shard(tower(), sgd, lambda y, t: (y - t).square().sum() / (t[:, 0] > 0).sum().clamp(min=1))
+        with pytest.raises(scale.PlanError, match="may be a clamped 0"):
+            running.step(default_collate(data[:6]))
 
     run(2, body)
 

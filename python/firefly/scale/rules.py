@@ -209,9 +209,9 @@ class Rules:
             return replace(term, kind=Kind.LABELS, count=count)
         if term.count == 1 != size.labels and term.name.startswith("Div") and self.exact:
             # Scripts clamp a count of 0 to 1.
-            if (count := summed_count(term)) is None:
+            if (summed := summed_count(term)) is None:
                 raise _clamped(term.name)
-            return replace(term, kind=kind, count=count)
+            return replace(term, kind=kind, count=summed)
         return replace(term, kind=kind)
 
     def _shared(self, place: int, term: Term, size: Size) -> Term:

@@ -279,7 +279,10 @@ class Trial:
             names, suggested, counts, values = zip(*terms, strict=True)
             own = {} if None in counts else {Kind.MEAN: list(counts[1:])}
             kind = Kind.COUPLED if Kind.COUPLED in suggested else _fit(values, own | means, tolerance)
-            if kind is Kind.SUM and counts[0] in given:
+            if kind is Kind.SUM and names[0].startswith("Div") and set(counts) == {1}:
+                # These samples cannot show whether the divisor is a count that was clamped to 1.
+                kind = None
+            elif kind is Kind.SUM and counts[0] in given:
                 kind = Kind.COUPLED if self.batch_norms.microbatched else Kind.MEAN
             kinds |= {name: kind for name in names if kind and kinds.get(name) is not Kind.COUPLED}
         return overall is not None, kinds, overall, problem
