@@ -19,6 +19,8 @@ Without Python: the file `suspend` appears in $FIREFLY_CONTROL when the job is p
 lines to the FIFO `say` in that directory: `step 120`, `received 120`, `saved 120 /ckpt/120`, `leave 120`.
 """
 
+import contextlib
+import functools
 import json
 import os
 import sys
@@ -143,14 +145,23 @@ def saved(step: int, path: str | os.PathLike | None = None) -> None:
     report_progress(step, saved=os.fspath(path) if path else True)
 
 
+@functools.cache
+def _mark_as_polling(pid: int) -> None:
+    """Identifies this process to the shim, which keeps its script from continuing after a preemption."""
+    if folder := os.environ.get("FIREFLY_TRACE"):
+        with contextlib.suppress(OSError):
+            os.mknod(os.path.join(folder, f"{pid}.polls"))
+
+
 def should_suspend() -> bool:
-    """Whether this rank has been asked to save and exit. Costs one system call.
+    """Whether this rank has been asked to save and exit. Costs two system calls.
 
     Ranks may see the request at different steps, and one that stops alone leaves the others hanging in their
     next collective: jobs of several ranks use `should_suspend_together`.
     """
     global _seen
     path = _control("suspend")
+    _mark_as_polling(os.getpid())
     if path is None or not os.path.exists(path):
         return False
     if not _seen:

@@ -1,5 +1,6 @@
 //! The reaping and killing of a shim's descendants. The shim is their subreaper, so every orphan becomes its child.
 
+use super::exit_hold;
 use crate::cgroup::RankCgroup;
 use crate::sys::{self, Process};
 use rustix::process::{Pid, Signal, WaitOptions, wait};
@@ -12,11 +13,17 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// An exit code, or the signal that ended a process.
 pub(super) type Exit = (Option<i32>, Option<i32>);
 
-/// Collects dead children. Returns the exit of the rank's first process, if that is among them.
-pub(super) fn reap(first: Option<Process>) -> io::Result<Option<Exit>> {
+/// Collects dead children. Returns the exit of the rank's first process, if that is among them. `on_held` gets
+/// each traced process that is now held at its exit.
+pub(super) fn reap(first: Option<Process>, mut on_held: impl FnMut(i32, Exit)) -> io::Result<Option<Exit>> {
     let mut ended = None;
     loop {
         match wait(WaitOptions::NOHANG) {
+            Ok(Some((pid, status))) if status.stopped() => {
+                if let Some(exit) = exit_hold::handle_stop(pid.as_raw_pid(), status) {
+                    on_held(pid.as_raw_pid(), exit);
+                }
+            }
             Ok(Some((pid, status))) if first.is_some_and(|first| first.pid == pid.as_raw_pid()) => {
                 ended = Some((status.exit_status(), status.terminating_signal()));
             }
@@ -43,7 +50,7 @@ pub(super) fn kill_all(first: Option<Process>, cgroup: Option<&RankCgroup>) {
     let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
         kill(first, cgroup);
-        let _ = reap(first);
+        let _ = reap(first, |pid, _| exit_hold::release(pid));
         if (sys::children().is_empty() && cgroup.is_none_or(RankCgroup::kill)) || Instant::now() > deadline {
             return;
         }

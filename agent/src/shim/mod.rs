@@ -2,12 +2,14 @@
 //! barrier, runs it, keeps its output and records its end. One poll loop, which never waits for a path of the
 //! job: see `job_paths`, `spawn` and `output_file`.
 
+mod callers;
 mod children;
 mod code;
 mod control_link;
 mod ear;
 mod ending;
 mod evidence;
+mod exit_hold;
 mod gpus;
 mod idle;
 pub(crate) mod input;
@@ -28,17 +30,18 @@ mod slurm;
 mod spawn;
 mod status_dir;
 mod streams;
+mod suspension;
 mod termination;
 mod time_warning;
 mod unsent;
 
 use crate::cgroup::RankCgroup;
 use crate::container::{self, Namespace, Pending, PendingPins, PinNamespace};
-use crate::files::{self, Prepare, Start, State, Status, Stop, Suspend};
+use crate::files::{self, Prepare, Start, State, Status, Stop};
 use crate::observe::{delivery, stacks};
 use crate::secrets::Secrets;
-use crate::signalling::Tree;
 use crate::{lease, signals, state_file, sys, user};
+use callers::Callers;
 use children::Exit;
 use control_link::ControlLink;
 use ear::Ear;
@@ -157,6 +160,7 @@ struct Shim {
     ear: Option<Ear>,
     control_link: Option<ControlLink>,
     preemption: Preemption,
+    callers: Callers,
     meter: Option<IoMeter>,
     feed: Option<input::InputForwarder>,
     /// When the rank must be gone.
@@ -217,6 +221,7 @@ impl Shim {
             status_dir: StatusDir::of(dir),
             probe: None,
             preemption: Preemption::new(&prepare),
+            callers: Callers::default(),
             evidence: Evidence::new(&prepare),
             prepare,
             status: Status { shim: sys::identify(pid), ..Status::default() },
@@ -319,7 +324,9 @@ impl Shim {
                 self.sessions.serve(&self.prepare, &self.env, self.namespace.as_ref());
                 self.check_idle();
             }
-            exit = children::reap(self.status.process)?.or(exit);
+            let reaped = children::reap(self.status.process, |pid, exit| self.callers.note_exit(pid, exit))?;
+            exit = reaped.map(|exit| self.callers.reported_exit(exit)).or(exit);
+            self.terminate_callers();
             if let Some(message) = self.check_pins(exit.is_some()) {
                 self.kill_all();
                 let deadline = self.flush_deadline();
@@ -606,48 +613,6 @@ impl Shim {
         }
     }
 
-    /// Sends the preemption signal, once it is due.
-    fn check_preemption(&mut self) {
-        self.status.uses_control |= self.control_link.as_ref().is_some_and(ControlLink::was_followed)
-            || self.ear.as_ref().is_some_and(Ear::has_reports);
-        let request = state_file::read::<Suspend>(&files::of_user(&self.dir).join("control/suspend"));
-        let (Ok(Some(request)), Some(first), None) = (request, self.status.process, &self.stop_detail) else {
-            return;
-        };
-        let is_wanted = self.prepare.preempt_signal.is_some() || !self.status.uses_control;
-        if !(request.may_signal && is_wanted && self.preemption.take_due()) {
-            return;
-        }
-        let tree = Tree::read(self.status.shim.pid, self.trace_dir().as_deref(), &self.sessions.interactive);
-        let (scripts, _) = signals::scripts_and_commands(first, self.prepare.batch);
-        let Some((signal, receivers)) = self.preemption.select(&tree, &scripts) else { return };
-        self.status.preempt_signal = signal.as_raw().cast_unsigned();
-        for receiver in receivers {
-            let (signal_name, pid) = (name(signal.as_raw()), receiver.process.pid);
-            let program = receiver.name.escape_debug();
-            self.streams.log(&format!(
-                "firefly: the job is preempted; sending {signal_name} to {program} (process {pid})"
-            ));
-            sys::signal(receiver.process, signal);
-        }
-    }
-
-    /// A program may use `$FIREFLY_CONTROL` only to report its progress, and still expect a signal.
-    fn explain_missing_signal(&mut self, stop_cause: &str) {
-        let was_withheld = self.status.uses_control
-            && self.prepare.preempt_signal.is_none()
-            && self.status.preempt_signal == 0;
-        if stop_cause == "preemption"
-            && was_withheld
-            && self.ear.as_ref().is_some_and(|ear| !ear.has_acknowledged())
-        {
-            self.streams.log(
-                "firefly: the job got no signal at the start of its grace period, because it uses firefly.job or \
-                 $FIREFLY_CONTROL; if it saves at a signal, add --preempt-signal",
-            );
-        }
-    }
-
     fn trace_dir(&self) -> Option<PathBuf> {
         self.meter.as_ref().and(self.env.get(firefly_types::trace::DIR_VARIABLE)).map(PathBuf::from)
     }
@@ -675,10 +640,12 @@ impl Shim {
     }
 
     fn kill(&self) {
+        self.callers.release_exits();
         children::kill(self.status.process, self.prepare.cell.as_ref());
     }
 
     fn kill_all(&self) {
+        self.callers.release_exits();
         children::kill_all(self.status.process, self.prepare.cell.as_ref());
     }
 

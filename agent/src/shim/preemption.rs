@@ -44,12 +44,16 @@ impl Preemption {
         let named = |number: u32| Some((Signal::from_named_raw(number.try_into().ok()?)?, Evidence::Any));
         let [term, usr1] = [Signal::TERM, Signal::USR1].map(|signal| Some((signal, Evidence::Specific)));
         let signals = match (prepare.preempt_signal, prepare.warning) {
-            (Some(number), _) => [named(number), None],
-            (None, Some(warning)) if warning.script => [named(warning.signal), None],
-            (None, Some(warning)) => [named(warning.signal), term],
-            // Under Slurm, Lightning catches both signals, and saves only at SIGUSR1.
-            (None, None) if prepare.slurm => [usr1, term],
-            (None, None) => [term, usr1],
+            (Some(number), _) => vec![named(number)],
+            (None, Some(warning)) if warning.script => vec![named(warning.signal)],
+            (None, Some(warning)) => vec![named(warning.signal), term],
+            // Under Slurm, Lightning catches both signals, and saves only at SIGUSR1. Other programs often use that
+            // signal for stack dumps, and only the probe can tell them apart.
+            (None, None) if prepare.slurm && prepare.probe => {
+                vec![Some((Signal::USR1, Evidence::Probed)), term, usr1]
+            }
+            (None, None) if prepare.slurm => vec![usr1, term],
+            (None, None) => vec![term, usr1],
         };
         let is_for_script = prepare.preempt_signal.is_none() && prepare.warning.is_some_and(|w| w.script);
         Self { signals: signals.into_iter().flatten().collect(), is_for_script, sent: None, searched: None }
@@ -61,7 +65,7 @@ impl Preemption {
         if is_due {
             self.searched = Some(Instant::now());
         }
-        is_due && !self.signals.is_empty()
+        is_due
     }
 
     /// The signal, and the processes that are to get it now. Each gets it once. `scripts` are as in
@@ -150,6 +154,20 @@ mod tests {
             let members = [member(1, 0, Kind::Shell, &[usr2]), member(2, 1, Kind::Other, caught)];
             let selected = select(&mut Preemption::new(&prepare), &members);
             assert_eq!(selected, expected.map(|(signal, pid)| (signal, vec![pid])), "{caught:?}");
+        }
+    }
+
+    #[test]
+    fn a_slurm_job_prefers_sigusr1_only_for_trainers() {
+        let [term, usr1] = [Signal::TERM, Signal::USR1];
+        for (kind, caught, expected) in [
+            (Kind::Other, &[term, usr1][..], term),
+            (Kind::Other, &[usr1], usr1),
+            (Kind::Trainer, &[term, usr1], usr1),
+            (Kind::Shell, &[term, usr1], usr1),
+        ] {
+            let mut preemption = Preemption::new(&Prepare { slurm: true, probe: true, ..Prepare::default() });
+            assert_eq!(select(&mut preemption, &[member(1, 0, kind, caught)]), Some((expected, vec![1])));
         }
     }
 

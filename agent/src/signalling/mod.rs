@@ -7,7 +7,7 @@ mod receivers;
 mod tree;
 
 pub(crate) use receivers::Evidence;
-pub(crate) use tree::{Kind, Member, Tree, classify};
+pub(crate) use tree::{Kind, Member, Tree, classify, is_running};
 
 use crate::sys::{self, Process};
 use rustix::process::Signal;
@@ -70,9 +70,19 @@ impl GroupTermination {
     pub(crate) fn begin(group: i32, trace_dir: Option<&Path>) -> Self {
         let tree = Tree::read(std::process::id().cast_signed(), trace_dir, &[]);
         let (mut termination, mut outside) = (Self::default(), Vec::new());
+        let mut forwarded = Vec::new();
         for receiver in tree.programs(Signal::TERM, Evidence::Specific) {
             let of_kind = |kind| move |member: &&Member| member.group == group && member.kind == kind;
-            let launchers: Vec<&Member> = tree.ancestors(receiver).filter(of_kind(Kind::Launcher)).collect();
+            let mut launchers: Vec<&Member> =
+                tree.ancestors(receiver).filter(of_kind(Kind::Launcher)).collect();
+            // A deferred make would run its next command. It forwards the signal to its child, and waits for it.
+            let path = || [receiver].into_iter().chain(tree.ancestors(receiver));
+            let recipe =
+                path().zip(path().skip(1)).find(|(_, parent)| parent.is_make() && parent.group == group);
+            if let Some((child, _)) = recipe {
+                launchers.retain(|launcher| !launcher.is_make());
+                forwarded.push(child.process);
+            }
             if receiver.group != group {
                 if launchers.is_empty() {
                     continue;
@@ -90,6 +100,7 @@ impl GroupTermination {
         termination.readers = pipe_readers(&tree, group);
         let is_deferred = |member: &Member| {
             termination.readers.contains_key(&member.process)
+                || forwarded.contains(&member.process)
                 || termination.launchers.contains(&member.process)
                 || termination.workers.contains(&member.process)
         };

@@ -14,16 +14,21 @@ pub(crate) enum Evidence {
     Any,
     /// A handler for all signals does not count, nor a native library's in a Python trainer with its own.
     Specific,
+    /// As `Specific`, but a program's handler counts only if the probe has seen that program train.
+    Probed,
 }
 
 impl Member {
     pub(crate) fn catches(&self, signal: Signal, evidence: Evidence) -> bool {
+        if evidence == Evidence::Probed && self.kind == Kind::Other {
+            return false;
+        }
         let has = |mask: u64| mask >> (signal.as_raw() - 1) & 1 == 1;
         let is_specific = |mask: u64| mask & CATCH_ALL != CATCH_ALL;
         let counts = evidence == Evidence::Any || self.kind == Kind::Trainer || is_specific(self.caught);
         // `sigwait` and `signalfd` need a blocked signal. Shells block signals only while they fork.
         let waits = self.kind != Kind::Shell && has(self.blocked) && is_specific(self.blocked);
-        let is_incidental = evidence == Evidence::Specific && self.library_signal == Some(signal.as_raw());
+        let is_incidental = evidence != Evidence::Any && self.library_signal == Some(signal.as_raw());
         (has(self.caught) && counts && !is_incidental) || waits
     }
 }

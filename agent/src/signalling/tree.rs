@@ -78,6 +78,25 @@ pub(crate) struct Member {
     pub(crate) blocked: u64,
     /// A signal for which the probe has found no handler in Python, while another one has such a handler.
     pub(crate) library_signal: Option<i32>,
+    /// Whether it asks `firefly.job` for preemption requests.
+    pub(crate) polls: bool,
+}
+
+impl Member {
+    pub(crate) fn is_make(&self) -> bool {
+        matches!(self.name.as_str(), "make" | "gmake")
+    }
+
+    pub(crate) fn is_mpi(&self) -> bool {
+        let prefixes = ["mpi", "hydra", "orte", "prte"];
+        self.kind == Kind::Launcher && prefixes.iter().any(|prefix| self.name.starts_with(prefix))
+    }
+
+    /// In a container, the dynamic loader and its options come first.
+    pub(crate) fn is_srun(&self) -> bool {
+        let mut words = self.command.split('\0').take_while(|word| *word != "steps");
+        self.kind == Kind::Firefly && words.any(|word| word.rsplit('/').next() == Some("srun"))
+    }
 }
 
 /// The living descendants of a process. Parents precede their children.
@@ -116,6 +135,7 @@ impl Tree {
                 .find(|signal| has_file(&format!("unhandled-{signal}")));
             member.command = command_lines.next().unwrap_or_default();
             member.kind = classify(&member.name, &member.command, is_trainer);
+            member.polls = member.kind != Kind::LoaderWorker && has_file("polls");
         }
         Self::new(members)
     }
@@ -132,10 +152,18 @@ impl Tree {
             .iter()
             .filter(move |other| family.contains(&other.parent) && family.insert(other.process.pid))
     }
+
+    /// The children of a shell that read from one of its pipelines.
+    pub(crate) fn filters(&self, shell: &Member) -> Vec<Process> {
+        let own = pipe(shell.process, 0);
+        let children = self.members.iter().filter(|member| member.parent == shell.process.pid);
+        let is_filter = |child: &Process| pipe(*child, 0).is_some_and(|input| Some(input) != own);
+        children.map(|child| child.process).filter(is_filter).collect()
+    }
 }
 
 /// Unlike [`sys::exists`], this is false for a process that has exited and waits for its parent.
-pub(super) fn is_running(process: Process) -> bool {
+pub(crate) fn is_running(process: Process) -> bool {
     read_member(process.pid).is_some_and(|member| member.process == process)
 }
 
@@ -168,6 +196,7 @@ fn parse_stat(pid: i32, stat: &str) -> Option<Member> {
         blocked: field(32)?,
         caught: field(34)?,
         library_signal: None,
+        polls: false,
     })
 }
 

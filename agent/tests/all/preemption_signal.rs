@@ -127,3 +127,102 @@ async fn a_job_in_which_one_rank_polls_gets_a_signal_only_on_request() {
         assert_eq!(held.attempts[0].suspend.as_ref().unwrap().signal, preempt_signal.unwrap_or(0));
     }
 }
+
+/// It prints more than a pipe holds while it saves. With the argument `poll`, it uses `firefly.job`.
+const SAVER: &str = r#"
+import os, signal, sys, time
+from pathlib import Path
+name, signals = os.environ["FIREFLY_JOB_ID"] + ".0", []
+if os.environ["FIREFLY_EPOCH"] != "1":
+    sys.exit()
+if sys.argv[1:] == ["poll"]:
+    from firefly.job import should_suspend
+else:
+    signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
+    should_suspend = lambda: signals
+should_suspend()
+Path(name + ".ready").touch()
+while not should_suspend():
+    time.sleep(0.02)
+print("." * 100_000, "saved", flush=True)
+if len(signals) < 2 and not os.path.exists(name + ".cleaned"):
+    Path(name + ".saved").touch()
+"#;
+
+const PIPELINE_FILES: [(&str, &str); 6] = [
+    ("train.py", SAVER),
+    ("publish", "echo $FIREFLY_EPOCH >> $FIREFLY_JOB_ID.published"),
+    ("inner.sh", "trap 'sleep 0.3; touch $FIREFLY_JOB_ID.0.cleaned' EXIT; python3 -S train.py; . ./publish"),
+    ("Makefile", "all:\n\tpython3 -S train.py\n\tsh publish\n"),
+    (
+        "driver.py",
+        "import subprocess, sys\nsubprocess.run(sys.argv[1:], stdout=subprocess.PIPE)\nsubprocess.run(['sh', 'publish'])",
+    ),
+    ("trap.sh", "trap 'touch $FIREFLY_JOB_ID.0.cleaned; exit' TERM; python3 -S train.py; . ./publish"),
+];
+
+async fn start_pipelines(cluster: &Cluster, commands: &[&str]) -> Vec<u64> {
+    let dir = cluster.dir.path();
+    PIPELINE_FILES.iter().for_each(|(name, text)| std::fs::write(dir.join(name), text).unwrap());
+    let package = concat!(env!("CARGO_MANIFEST_DIR"), "/../python");
+    let env = [("PYTHONPATH", package), ("PYTHONDONTWRITEBYTECODE", "1")].map(|(a, b)| (a.into(), b.into()));
+    let mut jobs = Vec::new();
+    for command in commands {
+        let id = cluster.submit(wire::JobSpec { env: env.clone().into(), ..job(dir, 1, command) }).await;
+        files(dir, id, 1, "ready").await;
+        jobs.push(id);
+    }
+    jobs
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_runs_after_a_preempted_program() {
+    let commands = [
+        "python3 -S train.py && . ./publish",
+        "python3 -S train.py & wait; . ./publish",
+        "log=$(python3 -S train.py); . ./publish",
+        "python3 -S train.py | tail -c 6 > $FIREFLY_EPOCH.tail; . ./publish",
+        "{ python3 -S train.py; . ./publish; } | cat",
+        "timeout 1000 python3 -S train.py; . ./publish",
+        "bash inner.sh; true",
+        "exec sh trap.sh",
+        "exec make",
+        "exec python3 -S driver.py python3 -S train.py",
+        "exec python3 -S driver.py sh -c 'python3 -S train.py; true'",
+        "python3 -S train.py poll && . ./publish",
+    ];
+    let cluster = Cluster::start(quick(), &[12]).await;
+    let dir = cluster.dir.path();
+    let jobs = start_pipelines(&cluster, &commands).await;
+    for id in &jobs {
+        suspend(&cluster, *id).await;
+    }
+    let mut wrong = Vec::new();
+    for (id, command) in jobs.into_iter().zip(commands) {
+        let held = cluster.wait_state(id, JobState::Held).await;
+        let exists = |suffix: &str| dir.join(format!("{id}.0.{suffix}")).exists();
+        let facts = (exists("saved"), exists("cleaned") == command.contains(".sh"));
+        cluster.client().await.resume_job(wire::GetJobRequest { job: id.to_string() }).await.unwrap();
+        cluster.wait_state(id, JobState::Succeeded).await;
+        let published = std::fs::read_to_string(dir.join(format!("{id}.published"))).unwrap();
+        let reason = &held.attempts[0].end_reason;
+        if facts != (true, true) || published != "2\n" || !reason.ends_with("every rank exited with code 0") {
+            wrong.push(format!("{command}: {facts:?} {published:?} {reason}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert_eq!(std::fs::read_to_string(dir.join("1.tail")).unwrap(), "saved\n");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_runs_after_a_stopped_program() {
+    let cluster = Cluster::start(quick(), &[2]).await;
+    let dir = cluster.dir.path();
+    for id in start_pipelines(&cluster, &["exec make", "python3 -S train.py && . ./publish"]).await {
+        let request = wire::StopJobRequest { job: id.to_string(), reason: String::new() };
+        cluster.client().await.stop_job(request).await.unwrap();
+        cluster.wait_state(id, JobState::Stopped).await;
+        let exists = |suffix: &str| dir.join(format!("{id}.{suffix}")).exists();
+        assert_eq!((exists("0.saved"), exists("published")), (true, false), "j{id}");
+    }
+}

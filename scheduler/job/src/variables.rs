@@ -68,3 +68,10 @@ pub fn of_process() -> BTreeMap<String, String> {
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
 }
+
+/// Whether the job in which this process runs is being preempted. A lookup through `FIREFLY_CONTROL` would count as
+/// polling, and the job would then get no signal.
+pub(crate) fn is_preempted() -> bool {
+    let request = |status| std::path::PathBuf::from(status).with_file_name("control/suspend");
+    std::env::var_os("FIREFLY_STATUS").is_some_and(|status| request(status).exists())
+}

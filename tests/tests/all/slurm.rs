@@ -2,6 +2,7 @@
 
 mod control;
 mod mpi;
+mod preemption;
 mod scripts;
 
 use firefly_proto::scheduler::{Receivers, SignalJobRequest};

@@ -296,6 +296,8 @@ async fn follow(
         let what = describe_exit(&end);
         // The peers of a killed task would wait for it forever.
         ending = ended.contains(&false) && (end.signal.is_some() || step.kill_on_bad_exit);
+        // A preempted task's script is terminated, while the other tasks may still be saving.
+        ending &= !(end.code == 128 + Signal::TERM.as_raw() && crate::variables::is_preempted());
         let others = if ending { "; terminating the other processes" } else { "" };
         let text = format!("process {task} on {} {what}", console.host(task));
         firefly_types::eprintln!("srun: {text}{others}");

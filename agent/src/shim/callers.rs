@@ -1,0 +1,155 @@
+//! Termination of the scripts that have called a preempted program, so that they never run their next command.
+//!
+//! A trainer that has saved usually exits with code 0, which `train && publish` would take for the end of training. Its
+//! callers cannot be terminated while it saves, because they may read its output, or delete its files in an exit trap.
+//! So its exit is held, and they get SIGTERM before they can see it. The innermost caller comes first.
+
+use super::children::Exit;
+use super::exit_hold;
+use crate::signalling::{Kind, Member, Tree, is_running};
+use crate::sys::{self, Process};
+use rustix::process::Signal;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// The wait for the rest of a pipeline. It never exits if the shell itself writes to it.
+const FILTER_TIMEOUT: Duration = Duration::from_secs(2);
+const SUCCESS: Exit = (Some(0), None);
+
+#[derive(Default)]
+struct Caller {
+    /// A shell or make, which does nothing for its children and can therefore be stopped.
+    is_passive: bool,
+    is_stopped: bool,
+    /// Its launcher would kill the programs on other nodes if it died, so it stays stopped until the rank is ended.
+    must_survive: bool,
+    /// Its descendants on the way to the programs, each with whether it is a child.
+    awaited: BTreeMap<Process, bool>,
+    /// Its children that read from a pipeline, such as `tee`.
+    filters: Vec<Process>,
+    idle_since: Option<Instant>,
+}
+
+#[derive(Default)]
+pub(super) struct Callers {
+    callers: BTreeMap<Process, Caller>,
+    /// The programs that may be saving. A launcher may kill them all when one caller dies, so each waits for all.
+    programs: BTreeSet<Process>,
+    /// The receivers of the preemption signal. They decide for themselves what runs next.
+    signalled: BTreeSet<Process>,
+    traced: BTreeSet<Process>,
+    /// The IDs of the processes that are held at their exit.
+    held: BTreeSet<i32>,
+    /// Whether a program may have stopped early. Until then, callers continue as usual.
+    pub(super) is_interrupted: bool,
+    /// The first failure among the programs and their launchers, or else their success.
+    exit: Option<Exit>,
+    has_terminated: bool,
+}
+
+impl Callers {
+    /// Records the processes that are about to get the preemption signal.
+    pub(super) fn note_receivers(&mut self, receivers: &[&Member]) {
+        for receiver in receivers {
+            self.is_interrupted = true;
+            self.signalled.insert(receiver.process);
+            if self.callers.remove(&receiver.process).is_some_and(|caller| caller.is_stopped) {
+                sys::signal(receiver.process, Signal::CONT);
+            }
+        }
+    }
+
+    /// Watches the callers of `program`. `has_peers`: the job has other nodes.
+    pub(super) fn watch(&mut self, tree: &Tree, program: &Member, has_peers: bool) {
+        if !matches!(program.kind, Kind::Shell | Kind::Firefly) {
+            self.programs.insert(program.process);
+        }
+        let path: Vec<&Member> = [program].into_iter().chain(tree.ancestors(program)).collect();
+        for (at, member) in path.iter().enumerate().skip(1) {
+            self.programs.remove(&member.process);
+            let is_passive = member.kind == Kind::Shell || member.is_make();
+            let is_caller = is_passive || matches!(member.kind, Kind::Other | Kind::Trainer);
+            if !is_caller || self.signalled.contains(&member.process) {
+                continue;
+            }
+            let caller = self.callers.entry(member.process).or_default();
+            caller.is_passive = is_passive;
+            caller.must_survive = is_passive && has_peers && path[at..].iter().any(|above| above.is_mpi());
+            caller.awaited.extend(path[..at].iter().map(|m| (m.process, m.parent == member.process.pid)));
+            caller.filters = tree.filters(member);
+            let child = path[at - 1].process;
+            if !self.traced.contains(&child) && exit_hold::attach(child.pid) {
+                self.traced.insert(child);
+            }
+        }
+        self.stop_exposed();
+    }
+
+    /// Stops the shells that could otherwise see the exit of a child.
+    fn stop_exposed(&mut self) {
+        let is_exposed = |child: &Process| self.held.contains(&child.pid) || !self.traced.contains(child);
+        for (process, caller) in &mut self.callers {
+            let is_due = self.is_interrupted && caller.is_passive && !caller.is_stopped;
+            if is_due && caller.awaited.iter().any(|(other, is_child)| *is_child && is_exposed(other)) {
+                caller.is_stopped = true;
+                sys::signal(*process, Signal::STOP);
+            }
+        }
+    }
+
+    /// Records that a traced process is held at its exit.
+    pub(super) fn note_exit(&mut self, pid: i32, exit: Exit) {
+        self.held.insert(pid);
+        if self.exit.is_none_or(|first| first == SUCCESS) && !is_termination(exit) {
+            self.exit = Some(exit);
+        }
+    }
+
+    pub(super) fn holds_exits(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Terminates the callers whose programs have exited, and releases the exits that no caller can act on any more.
+    /// Returns whether a caller has been terminated.
+    pub(super) fn poll(&mut self) -> bool {
+        self.stop_exposed();
+        let has_exited = |process: &Process| self.held.contains(&process.pid) || !is_running(*process);
+        let are_programs_over = !self.is_interrupted || self.programs.iter().all(has_exited);
+        let is_due = |_: &Process, caller: &mut Caller| {
+            if !are_programs_over || !caller.awaited.keys().all(has_exited) {
+                return false;
+            }
+            let is_late = caller.idle_since.get_or_insert_with(Instant::now).elapsed() >= FILTER_TIMEOUT;
+            let is_drained = !caller.is_stopped || is_late || caller.filters.iter().all(has_exited);
+            !self.is_interrupted || (is_drained && !caller.must_survive)
+        };
+        for (process, _) in self.callers.extract_if(.., is_due) {
+            if self.is_interrupted && is_running(process) {
+                [Signal::TERM, Signal::CONT].into_iter().for_each(|signal| sys::signal(process, signal));
+                self.has_terminated = true;
+            }
+        }
+        let running = || self.callers.values().filter(|caller| self.is_interrupted && !caller.is_stopped);
+        let is_watched = |pid: &i32| {
+            running()
+                .flat_map(|caller| &caller.awaited)
+                .any(|(other, is_child)| *is_child && other.pid == *pid)
+        };
+        self.held.extract_if(.., |pid| !is_watched(pid)).for_each(exit_hold::release);
+        self.has_terminated
+    }
+
+    /// Even SIGKILL does not end a process that is held at its exit.
+    pub(super) fn release_exits(&self) {
+        self.held.iter().copied().for_each(exit_hold::release);
+    }
+
+    /// The exit to report for a rank whose command has ended with `exit`. That of a terminated script says nothing.
+    pub(super) fn reported_exit(&self, exit: Exit) -> Exit {
+        self.exit.filter(|_| self.has_terminated && is_termination(exit)).unwrap_or(exit)
+    }
+}
+
+fn is_termination(exit: Exit) -> bool {
+    exit == (None, Some(libc::SIGTERM)) || exit == (Some(128 + libc::SIGTERM), None)
+}
