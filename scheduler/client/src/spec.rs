@@ -1,68 +1,17 @@
 //! What a job asks for, as options of `ff run` and `ff job submit`.
 
 use crate::binding::{NORMAL, job_options};
+use crate::credentials::is_credential;
+use crate::environment::inherit_environment;
 use crate::given::Given;
-use crate::trainer_variables::is_trainer_setting;
 use crate::{Array, Nodes, Predecessor};
 use anyhow::{Context as _, Result};
 use firefly_context::{Usage, caller};
 use firefly_proto::scheduler::{Container, JobSpec};
 use firefly_types::{ByteSize, JobId, Span};
-use scheduler_job::variables::is_host_setting;
 use scheduler_job::{Mount, nccl, variables};
 use std::collections::HashMap;
 use std::path::Path;
-
-/// Variables of the caller that a job gets unless told otherwise: what finds programs and
-/// libraries, and what steers the stack below. Everything else stays here; `--env NAME` sends more.
-const PASSED: [&str; 11] = [
-    "PATH",
-    "LD_LIBRARY_PATH",
-    "PYTHONPATH",
-    "PYTHONHOME",
-    "VIRTUAL_ENV",
-    "CONDA_PREFIX",
-    "CONDA_DEFAULT_ENV",
-    "LANG",
-    "LC_ALL",
-    "TZ",
-    "TERM",
-];
-const PASSED_PREFIXES: [&str; 5] = ["FIREFLY_", "TORCH_", "NCCL_", "OMP_", "CUDA_"];
-/// Of those, what belongs to this command and not to the job: the launcher sets some itself.
-const KEPT_BACK: [&str; 25] = [
-    variables::MOUNT_SOURCE,
-    "FIREFLY_SUBMIT_DIR",
-    scheduler_files::COMMIT_VARIABLE,
-    // It names GPUs of the submitting machine.
-    variables::VISIBLE_DEVICES,
-    firefly_context::STATE_VARIABLE,
-    firefly_context::TOKEN_VARIABLE,
-    firefly_context::SCHEDULER_VARIABLE,
-    "FIREFLY_SHADOW",
-    firefly_types::trace::DIR_VARIABLE,
-    "FIREFLY_LOG",
-    "FIREFLY_STATUS",
-    "FIREFLY_NODE_ID",
-    "FIREFLY_JOB_ID",
-    "FIREFLY_EPOCH",
-    firefly_types::attempts::ID_VARIABLE,
-    "FIREFLY_JOB_SECRET",
-    "FIREFLY_JOB_NAME",
-    "FIREFLY_CONTROL",
-    "FIREFLY_RESUME_STEP",
-    "FIREFLY_RESUME_FROM",
-    "FIREFLY_ARRAY_INDEX",
-    crate::ALLOCATION,
-    variables::UNSET_VARIABLES,
-    firefly_control::JOB_TOKEN,
-    firefly_control::JOB_SCHEDULER,
-];
-
-/// The passed variables that describe software on the submitting machine, which an image replaces. So do those of
-/// [`is_host_setting`].
-const HOST_PATHS: [&str; 7] =
-    ["PATH", "LD_LIBRARY_PATH", "CUDA_HOME", "CUDA_PATH", "CUDA_VERSION", "CUDNN_PATH", "TRITON_PTXAS_PATH"];
 
 /// Priorities that have a name, the highest first.
 const PRIORITIES: [(&str, i32); 7] = [
@@ -257,17 +206,15 @@ pub struct SpecArgs {
 
     /// Environment variable for the job: `NAME=VALUE`, or `NAME` to pass on your value. May be repeated
     ///
-    /// By default, the job gets your PATH, LD_LIBRARY_PATH, PYTHONPATH, VIRTUAL_ENV, CONDA_*, LANG, LC_ALL, TZ,
-    /// TERM, and variables that begin with FIREFLY_, TORCH_, NCCL_, OMP_ or CUDA_, except CUDA_VISIBLE_DEVICES. It also
-    /// gets those that begin with PYTORCH_, TORCHINDUCTOR_, TORCHDYNAMO_, TRITON_, GLOO_, CUBLAS_, CUBLASLT_, CUDNN_,
-    /// HF_, HUGGINGFACE_, TRANSFORMERS_, DATASETS_, TOKENIZERS_ or ACCELERATE_, unless they look like secrets, as
-    /// HF_TOKEN does.
+    /// A job inherits your environment, except for the variables of this machine, of your login session and of an
+    /// enclosing job, such as HOSTNAME, CUDA_VISIBLE_DEVICES and RANK.
     #[arg(short = 'e', long = "env", value_name = "NAME[=VALUE]")]
     pub env: Vec<String>,
 
     /// Pass on this variable as a secret: it is stored encrypted, never shown, and masked in the job log and in output files. May be repeated
     ///
-    /// Variables listed in FIREFLY_SECRET_ENV, separated by commas, are always treated in this way.
+    /// Variables that look like credentials, such as HF_TOKEN, are always treated in this way. So are those listed in
+    /// FIREFLY_SECRET_ENV, separated by commas.
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = secret_name)]
     pub secret_env: Vec<String> => appended(secret_env),
 
@@ -415,8 +362,9 @@ pub fn priority_name(priority: i32) -> String {
 impl SpecArgs {
     /// The wire's form; checks what only the caller's side can know.
     pub fn to_spec(&self, command: Vec<String>) -> Result<JobSpec> {
-        let mut spec = self.without_container(command, self.image.is_some())?;
+        let mut spec = self.without_container(command)?;
         self.apply_container(&mut spec)?;
+        inherit_environment(&mut spec);
         Ok(spec)
     }
 
@@ -441,16 +389,9 @@ impl SpecArgs {
         Ok(())
     }
 
-    fn without_container(&self, command: Vec<String>, has_image: bool) -> Result<JobSpec> {
+    fn without_container(&self, command: Vec<String>) -> Result<JobSpec> {
         self.check(&command)?;
-        let mut env: HashMap<String, String> = std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-            .filter(|(name, value)| is_passed(name, value))
-            .collect();
-        if has_image {
-            env.retain(|name, _| !HOST_PATHS.contains(&name.as_str()) && !is_host_setting(name));
-        }
-        env.extend(self.named_variables()?);
+        let env = self.named_variables()?.into_iter().collect();
         let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
         let mut spec =
             JobSpec { command, env, umask: umask(), uid, gid, user: caller(), ..JobSpec::default() };
@@ -485,7 +426,7 @@ impl SpecArgs {
         self.faults.store_fields(spec, is_selected);
     }
 
-    /// Sets the options of a job file in `spec`. Unlike a command line, a file passes on no variables of the caller.
+    /// Sets the options of a job file in `spec`.
     pub fn apply_as_file(&self, spec: &mut JobSpec) -> Result<()> {
         self.store(spec, &|_| true);
         self.apply_container(spec)?;
@@ -535,8 +476,10 @@ impl SpecArgs {
     fn named_variables(&self) -> Result<Vec<(String, String)>, Usage> {
         let variable = |item: &String| match item.split_once('=') {
             Some((name, value)) => Ok((name.to_owned(), value.to_owned())),
-            None => std::env::var(item).map(|value| (item.clone(), value)).map_err(|_| {
-                Usage(if self.secret_env.contains(item) {
+            None => std::env::var(item).map(|value| (item.clone(), value)).map_err(|error| {
+                Usage(if error != std::env::VarError::NotPresent {
+                    format!("cannot pass the variable {item} to the job: it is not valid UTF-8; convert it")
+                } else if self.secret_env.contains(item) {
                     format!("--secret-env {item}: the variable is not set; export it")
                 } else {
                     format!("--env {item}: the variable is not set; set it, or use --env {item}=VALUE")
@@ -548,15 +491,14 @@ impl SpecArgs {
 
     /// A batch script's specification, overridden by these options. It gets the environment of `ff run`.
     pub fn over_script(&self, mut script: JobSpec) -> Result<JobSpec> {
-        let has_image = self.image.is_some() || script.container.is_some();
-        let env = self.without_container(script.command.clone(), has_image)?.env;
         // These variables carry options of the script.
         script.env.retain(|name, _| {
             name.starts_with("SLURM_")
                 || [variables::UNSET_VARIABLES, variables::INPUT_FILE].contains(&name.as_str())
         });
-        script.env.extend(env);
-        self.over(script)
+        let mut spec = self.over(script)?;
+        inherit_environment(&mut spec);
+        Ok(spec)
     }
 
     /// A specification from a file, overridden by the options that were given.
@@ -624,25 +566,10 @@ pub fn plain(command: Vec<String>, workdir: Option<std::path::PathBuf>) -> Resul
         spec: SpecArgs,
     }
     let Line { spec } = clap::Parser::parse_from(["ff"]);
-    SpecArgs { workdir, ..spec }.to_spec(command)
-}
-
-/// Whether a variable belongs to this command, or to the job that it runs in, and not to a new job.
-pub fn is_own(name: &str) -> bool {
-    KEPT_BACK.contains(&name)
-        || variables::STEP_VARIABLES.contains(&name)
-        || scheduler_core::RESERVED.contains(&name)
-        || scheduler_job::network_defaults::is_default(name)
-        || name.starts_with(variables::PORT_PREFIX)
-        || name.starts_with(variables::PIN_PREFIX)
-        || name == firefly_proto::scheduler::Pin::VARIABLE
-        || name.starts_with("SLURM_")
-        || name == "SLURMD_NODENAME"
-}
-
-fn is_passed(name: &str, value: &str) -> bool {
-    let known = PASSED.contains(&name) || PASSED_PREFIXES.iter().any(|p| name.starts_with(p));
-    (known || is_trainer_setting(name, value)) && !is_own(name)
+    let mut spec = SpecArgs { workdir, ..spec }.to_spec(command)?;
+    // Firefly's own jobs need no credentials of other services.
+    spec.env.retain(|name, value| name.starts_with("FIREFLY_") || !is_credential(name, value));
+    Ok(spec)
 }
 
 #[cfg(test)]
@@ -733,24 +660,6 @@ mod tests {
         ] {
             let error = spec(line).unwrap_err();
             assert!(error.contains(told), "{line}: {error}");
-        }
-    }
-
-    #[test]
-    fn a_jobs_environment_is_the_useful_part_of_the_callers() {
-        for name in ["PATH", "HF_HOME", "FIREFLY_INSTALL_AS", "NCCL_DEBUG", "CUDA_LAUNCH_BLOCKING"] {
-            assert!(is_passed(name, "1"), "{name}");
-        }
-        for name in [
-            "FIREFLY_STATE",
-            "FIREFLY_JOB_SECRET",
-            "AWS_SECRET_ACCESS_KEY",
-            "HF_TOKEN",
-            "RANK",
-            "SSH_AUTH_SOCK",
-            "CUDA_VISIBLE_DEVICES",
-        ] {
-            assert!(!is_passed(name, "1"), "{name}");
         }
     }
 

@@ -1,5 +1,6 @@
 //! Job submission, and waiting for a submitted job in the foreground.
 
+use crate::credentials::is_credential;
 use crate::follow::{Printer, follow};
 use crate::input;
 use crate::status::{state_word, to_json, why};
@@ -142,8 +143,12 @@ fn request(context: &Context, mut spec: JobSpec) -> SubmitRequest {
         }
     }
     let listed = std::env::var(SECRET_NAMES).unwrap_or_default();
-    let listed = listed.split(',').map(str::trim).filter(|name| spec.env.contains_key(*name));
-    spec.secret_env.extend(listed.map(str::to_owned).collect::<Vec<_>>());
+    for (name, value) in &spec.env {
+        let is_secret = listed.split(',').any(|other| other.trim() == name) || is_credential(name, value);
+        if is_secret && !spec.secret_env.contains(name) {
+            spec.secret_env.push(name.clone());
+        }
+    }
     SubmitRequest { spec: Some(spec), idempotency_key: format!("{:032x}", rand::random::<u128>()) }
 }
 

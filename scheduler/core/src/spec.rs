@@ -418,9 +418,14 @@ impl JobSpec {
             + self.output.len()
             + self.error.len();
         if text > MOST_TEXT_BYTES {
+            let largest = self.env.iter().max_by_key(|(_, value)| value.len());
+            let advice = match largest.filter(|(_, value)| value.len() > MOST_TEXT_BYTES / 16) {
+                Some((name, value)) => format!("unset {name:?}, which has {} bytes", value.len()),
+                None => "shorten the command or the script, or unset variables".into(),
+            };
             return refuse(format!(
                 "the command and environment are too large: {text} bytes, but the limit is \
-                 {MOST_TEXT_BYTES}"
+                 {MOST_TEXT_BYTES}; {advice}"
             ));
         }
         let parts = self.command.iter().chain(self.env.keys()).chain(self.env.values());

@@ -24,6 +24,7 @@ mod disks;
 mod doctor;
 mod durability;
 mod encryption;
+mod environment;
 mod etcd;
 mod faults;
 mod file_backup;

@@ -101,7 +101,12 @@ pub(super) fn to_submit(spec: &mut SpecArgs, file: Option<&PathBuf>, command: &[
         }
     }
     let file = JobSpec { uid: mine.uid, gid: mine.gid, user: mine.user, umask: mine.umask, ..file };
-    Ok(Wanted::Command(Box::new(spec.over(file)?)))
+    let mut job = spec.over(file)?;
+    // In a Slurm job, `--export` has already chosen the variables.
+    if !job.slurm {
+        scheduler_client::inherit_environment(&mut job);
+    }
+    Ok(Wanted::Command(Box::new(job)))
 }
 
 /// The words that set the option `key` on a command line. Fails if `parser` refuses them.
@@ -244,10 +249,8 @@ mod tests {
         );
         assert_eq!((spec.max_restarts, spec.output.as_str()), (3, "/w/o"));
         let spec = read(text, "ff --max-restarts 0 --name n -e B=2").unwrap();
-        assert_eq!(
-            (spec.max_restarts, spec.name.as_str(), spec.gpus_per_node, spec.env.len()),
-            (0, "n", 2, 2)
-        );
+        assert_eq!((spec.max_restarts, spec.name.as_str(), spec.gpus_per_node), (0, "n", 2));
+        assert_eq!([&spec.env["A"], &spec.env["B"]], ["1", "2"]);
         let routed = read(text, "ff --nccl-route verify").unwrap();
         assert_eq!(routed.env[scheduler_job::nccl::ROUTE_VARIABLE], "verify");
         assert!(read("command = ['x']\ntime_limit = 'soon'", "ff").unwrap_err().contains("line 2"));

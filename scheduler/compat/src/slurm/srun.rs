@@ -279,8 +279,10 @@ fn step(args: &Srun, is_remote: bool) -> Result<Step> {
         ..Want::default()
     };
     // The job's own variables are always passed on.
-    let mut env: HashMap<String, String> =
-        std::env::vars().filter(|(name, _)| is_own(name) && !is_remote).collect();
+    let mut env: HashMap<String, String> = scheduler_job::variables::of_process()
+        .into_iter()
+        .filter(|(name, _)| is_own(name) && !is_remote)
+        .collect();
     env.extend(exported(&options.export)?);
     env.extend(want.cores_per_task.map(|cores| ("SLURM_CPUS_PER_TASK".to_owned(), cores.to_string())));
     if let Some(path) = variable("PATH").filter(|_| !is_remote) {
