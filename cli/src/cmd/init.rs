@@ -193,7 +193,7 @@ fn print_next_steps(
 /// Writes the configurations of machines that join a cluster.
 fn add(args: &InitArgs, cluster_file: &Path, global: &Global) -> Result<()> {
     let dir = &args.dir;
-    let mut description: ClusterDescription = firefly_types::config::load(cluster_file)?;
+    let mut description: ClusterDescription = firefly_context::input::configuration(cluster_file)?;
     let mut known = Vec::new();
     for entry in std::fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))? {
         let path = entry?.path();

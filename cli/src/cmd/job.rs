@@ -349,7 +349,8 @@ fn why_json(job: &str, reply: &WhyReply) -> serde_json::Value {
 }
 
 fn check_policy(path: &Path, json: bool) -> Result<()> {
-    let policy = scheduler_server::load_policy(path, None).map_err(anyhow::Error::msg)?;
+    let text = firefly_context::input::read_toml(path)?;
+    let policy = scheduler_server::parse_policy(path, &text).map_err(anyhow::Error::msg)?;
     if json {
         println!("{}", serde_json::to_string_pretty(&policy.resolved())?);
     } else {

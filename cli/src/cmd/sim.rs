@@ -3,8 +3,8 @@
 use anyhow::{Context as _, Result};
 use firefly_console::out::Out;
 use firefly_console::table::table;
-use firefly_context::{Global, Usage};
-use firefly_types::Span;
+use firefly_context::{Global, Usage, input};
+use firefly_types::{ByteSize, Span};
 use indicatif::{ProgressBar, ProgressStyle};
 use scheduler_core::{GroupPolicy, Policy};
 use scheduler_sim::{Cluster, FaultRate, Load, Mix, Named, Plan, Report, Watch};
@@ -190,10 +190,11 @@ fn open(path: &Path) -> Result<(BufReader<File>, String)> {
     Ok((BufReader::new(file), path.display().to_string()))
 }
 
-/// A table, which is small.
+/// Several million jobs. The simulator needs many times this in memory.
+const MAX_TABLE: ByteSize = ByteSize(512 << 20);
+
 fn read(path: &Path) -> Result<(Vec<u8>, String)> {
-    let name = path.display().to_string();
-    Ok((std::fs::read(path).with_context(|| format!("cannot read {name}"))?, name))
+    Ok((input::read(path, MAX_TABLE)?, path.display().to_string()))
 }
 
 /// A column with a slip in its name would have no effect, so that is said.
@@ -217,10 +218,10 @@ struct SchedulerSection {
 
 /// A policy by itself, or the table `[scheduler.policy]` of a node's configuration.
 fn site(path: &Path) -> Result<Policy> {
-    let node: NodeFile = firefly_types::config::load(path)?;
+    let node: NodeFile = input::configuration(path)?;
     let policy = match node.scheduler {
         Some(section) => section.policy,
-        None => firefly_types::config::load(path)?,
+        None => input::configuration(path)?,
     };
     policy.validate().map_err(|what| Usage(format!("{}: {what}", path.display())))?;
     Ok(policy)
@@ -334,7 +335,8 @@ pub async fn run(command: SimCommand, global: &Global) -> Result<()> {
 }
 
 fn replay(args: &ReplayArgs, json: bool, stop: &AtomicBool) -> Result<()> {
-    let plan = args.plan()?;
+    let mut plan = args.plan()?;
+    plan.about.push(("measured jobs".into(), plan.measured_jobs().map_err(Usage)?));
     let hours = ((plan.warm_up_days + plan.window_days) * 24.0).ceil() as u64;
     let bar = ProgressBar::new(hours * args.policies.len() as u64);
     if let Ok(style) =

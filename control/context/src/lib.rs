@@ -9,6 +9,7 @@ extern crate firefly_console;
 mod connect;
 mod context;
 pub mod etcd;
+pub mod input;
 pub mod limits;
 pub mod login;
 pub mod migrate;

@@ -10,7 +10,6 @@ use firefly_context::{Usage, caller};
 use firefly_proto::scheduler::{Container, JobSpec};
 use firefly_types::{ByteSize, JobId, Span};
 use scheduler_job::{Mount, nccl, variables};
-use std::collections::HashMap;
 use std::path::Path;
 
 /// Priorities that have a name, the highest first.

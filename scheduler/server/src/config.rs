@@ -79,14 +79,25 @@ struct Section {
 
 /// The policy in a node's configuration file: its table `[scheduler.policy]`, or the defaults; in place of that what the
 /// file `over` names, if there is one. The error names file, line and key, or says which rules contradict each other.
-pub fn load_policy(path: &Path, over: Option<&Path>) -> Result<Policy, String> {
+pub(crate) fn load_policy(path: &Path, over: Option<&Path>) -> Result<Policy, String> {
     let file: NodeFile = firefly_types::config::load(path).map_err(|e| e.to_string())?;
+    let policy = valid_policy(path, file)?;
+    let Some(over) = over.filter(|over| over.exists()) else { return Ok(policy) };
+    let text = std::fs::read_to_string(over).map_err(|e| e.to_string());
+    let laid = text.and_then(|text| policy_over(&policy, &text));
+    laid.map_err(|e| format!("{}: {e}", over.display()))
+}
+
+/// The policy in `text`, which is the node configuration at `path`.
+pub fn parse_policy(path: &Path, text: &str) -> Result<Policy, String> {
+    let file = firefly_types::migrate::configuration(text).map_err(|e| format!("{}: {e}", path.display()))?;
+    valid_policy(path, file)
+}
+
+fn valid_policy(path: &Path, file: NodeFile) -> Result<Policy, String> {
     let section = file.scheduler.ok_or_else(|| format!("{} has no section [scheduler]", path.display()))?;
     section.policy.validate().map_err(|e| format!("{}: [scheduler.policy]: {e}", path.display()))?;
-    let Some(over) = over.filter(|over| over.exists()) else { return Ok(section.policy) };
-    let text = std::fs::read_to_string(over).map_err(|e| e.to_string());
-    let laid = text.and_then(|text| policy_over(&section.policy, &text));
-    laid.map_err(|e| format!("{}: {e}", over.display()))
+    Ok(section.policy)
 }
 
 /// A policy with what `text`, a table like `[scheduler.policy]`, says in place of its own.

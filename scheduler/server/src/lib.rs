@@ -68,7 +68,7 @@ mod tunnels;
 mod usage;
 mod waiting;
 
-pub use config::{SchedulerConfig, load_policy, policy_over};
+pub use config::{SchedulerConfig, parse_policy, policy_over};
 pub use convert::once_more;
 pub use error::SchedulerError;
 pub use health::{HEALTH_REFRESH_INTERVAL, HealthSource};

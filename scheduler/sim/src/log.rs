@@ -7,6 +7,9 @@ use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::io::BufRead;
 
+/// The first line holds the whole state of a scheduler.
+const MAX_LINE_BYTES: u64 = 1 << 30;
+
 /// Why a log cannot be replayed.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
@@ -75,14 +78,14 @@ impl Replayed {
 
 /// Replays a log, under another policy if one is given. `see` gets each difference.
 pub fn replay_log(
-    input: impl BufRead,
+    mut input: impl BufRead,
     file: &str,
     policy: Option<Policy>,
     see: &mut dyn FnMut(&Difference),
 ) -> Result<Replayed, LogError> {
     let mut replay: Option<Replay> = None;
     let mut result = Replayed::default();
-    let mut lines = input.lines().zip(1..).peekable();
+    let mut lines = std::iter::from_fn(|| read_line(&mut input).transpose()).zip(1..).peekable();
     while let Some((text, line)) = lines.next() {
         let text = text.map_err(|source| LogError::Read { file: file.into(), line, source })?;
         let Some(replay) = &mut replay else {
@@ -127,6 +130,18 @@ pub fn replay_log(
 #[derive(serde::Deserialize)]
 struct Versioned {
     version: u32,
+}
+
+fn read_line(input: &mut impl BufRead) -> std::io::Result<Option<String>> {
+    let mut text = String::new();
+    if std::io::Read::take(input, MAX_LINE_BYTES).read_line(&mut text)? as u64 == MAX_LINE_BYTES {
+        let cause =
+            format!("the line exceeds the size limit of {} MiB; check the path", MAX_LINE_BYTES >> 20);
+        return Err(std::io::Error::other(cause));
+    }
+    let is_end = text.is_empty();
+    text.truncate(text.trim_end().len());
+    Ok((!is_end).then_some(text))
 }
 
 fn parse<T: DeserializeOwned>(text: &str, file: &str, line: u64) -> Result<T, LogError> {

@@ -48,6 +48,26 @@ impl Plan {
     fn end(&self) -> u64 {
         ((self.warm_up_days + self.window_days) * DAY as f64) as u64
     }
+
+    /// Describes the jobs that are submitted before, in and after the window. Fails if it has none, because all
+    /// results would be zero.
+    pub fn measured_jobs(&self) -> Result<String, String> {
+        let before = |ms: u64| self.tasks.partition_point(|task| task.submit_s.saturating_mul(1_000) < ms);
+        let (early, until_end) = (before((self.warm_up_days * DAY as f64) as u64), before(self.end()));
+        let (measured, late) = (until_end - early, self.tasks.len() - until_end);
+        if measured > 0 {
+            return Ok(format!("{measured}, without {early} in the warm-up and {late} after the window"));
+        }
+        let advice = match (early, late) {
+            (0, 0) => "the workload is empty; raise --load or --window",
+            (0, _) => "all come after it; count submit_s from the start of the trace, or lengthen --window",
+            _ => "shorten --warm-up, for example to 0, or lengthen --window",
+        };
+        let (from, to) = (self.warm_up_days, self.warm_up_days + self.window_days);
+        Err(format!(
+            "cannot measure the policies: no job is submitted in the window from day {from:.2} to day {to:.2}: {advice}"
+        ))
+    }
 }
 
 /// Who looks on.

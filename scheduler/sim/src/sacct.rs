@@ -6,6 +6,7 @@ use crate::task::{End, Task};
 use crate::trace::TraceError;
 use jiff::civil::Date;
 use serde::Deserialize;
+use std::collections::BTreeSet;
 
 /// The checkpoint interval, save time and load time of suspendable jobs, in seconds. `sacct` does
 /// not record them.
@@ -48,7 +49,18 @@ pub fn read_sacct_jobs(
         ));
     }
     // The second pass reports invalid fields with their line. A missing column has no line to report.
-    table::rows(bytes, file, |row: &Row| row.task().map(drop))?;
+    let ids: BTreeSet<&str> = rows.iter().map(|row| row.jobid.as_str()).collect();
+    table::rows(bytes, file, |row: &Row| match row.jobid.strip_suffix(".0") {
+        // A spreadsheet's decimal number looks like a job's first step, which would be skipped.
+        Some(job) if !ids.contains(job) => Err((
+            "jobid",
+            format!(
+                "{:?} is a step without a job: write job IDs without decimals, or remove the row",
+                row.jobid
+            ),
+        )),
+        _ => row.task().map(drop),
+    })?;
     let mut tasks: Vec<Task> = rows.iter().filter_map(|row| row.task().ok().flatten()).collect();
     tasks.sort_by_key(|task| task.submit_s);
     let Some(start_s) = tasks.first().map(|task| task.submit_s) else {
@@ -207,6 +219,13 @@ JobID|User|Partition|Submit|Eligible|Elapsed|Timelimit|State|AllocTRES
     fn read(text: &str) -> Result<Vec<Task>, String> {
         read_sacct_jobs(text.as_bytes(), "jobs.txt", &Cluster::uniform(2, 1), false)
             .map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn a_job_id_with_decimals_is_not_skipped_as_a_step() {
+        let error = read(&EXPORT.replace("\n9|", "\n9.0|")).unwrap_err();
+        assert!(error.contains("line 5, column 1 (jobid): \"9.0\" is a step without a job"), "{error}");
+        assert_eq!(read(&EXPORT.replace("7.batch", "7.0")), read(EXPORT));
     }
 
     #[test]

@@ -300,6 +300,24 @@ fn collectives_are_measured_and_examined_without_a_cluster() {
 }
 
 #[test]
+fn a_huge_input_file_is_refused() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    file.as_file().set_len((1 << 30) + 1).unwrap();
+    for line in [
+        "job submit -f",
+        "job policy --check",
+        "sbatch",
+        "serve --config",
+        "sim replay --jobs",
+        "sim replay --nodes",
+        "sim replay --policy",
+    ] {
+        let words = Vec::from_iter(line.split(' ').chain(file.path().to_str()));
+        ran(bare(&words)).fails(2, "exceeds the size limit");
+    }
+}
+
+#[test]
 fn a_workload_is_written_replayed_and_reported() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
@@ -313,6 +331,7 @@ fn a_workload_is_written_replayed_and_reported() {
     assert!(table.contains("EASY backfill") && table.contains("Firefly") && table.contains(&page), "{table}");
     assert!(std::fs::read_to_string(&page).unwrap().contains("<svg"));
     assert!(std::fs::read_dir(&plots).unwrap().count() > 2);
+    ran(bare(&replay[..6])).fails(2, "no job is submitted in the window from day 2.00 to day 9.00: shorten");
     // A line that is no job is named.
     let mut text = std::fs::read_to_string(&jobs).unwrap();
     let lines = text.lines().count();

@@ -137,7 +137,7 @@ for step in range(3):
     assert_eq!(
         results(&["--csv", "--metric=val,loss:last", "--sort=val,loss"]).ok(),
         "job,state,arguments,step,\"val,loss:last\",\"val,loss:min\"\n\
-         j1[50],succeeded,--lr 0.50,3,0.5,0\nj1[25],succeeded,--lr 0.25,3,0.25,0.25\n"
+         j1[50],succeeded,'--lr 0.50,3,0.5,0\nj1[25],succeeded,'--lr 0.25,3,0.25,0.25\n"
     );
     assert!(results(&["--metric=val,loss:min"]).ok().contains("0.0 (step 2)"));
     let names = "the metrics are: a name that does not fit into the header of a track, backward loss";

@@ -26,7 +26,7 @@ pub(crate) fn create_token(cluster: &Cluster, args: &[&str]) -> String {
 }
 
 /// Whether any regular file below `dir` contains the text.
-fn is_stored(dir: &Path, text: &str) -> bool {
+pub(crate) fn is_stored(dir: &Path, text: &str) -> bool {
     Command::new("grep").args(["-rqF", "-D", "skip", text]).arg(dir).status().unwrap().success()
 }
 

@@ -3,7 +3,7 @@
 use super::options::{PartArgs, RepositoryArgs};
 use crate::cmd::fs::paths::{Role, each, resolve, resolve_exclusions, resolve_paths};
 use crate::date::moment;
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use firefly_console::plural;
 use firefly_console::table::table;
 use firefly_context::{Context, Global, Usage};
@@ -261,8 +261,11 @@ pub(super) async fn list(repository: &RepositoryArgs, global: &Global) -> Result
     Ok(())
 }
 
+/// About ten million paths.
+const MAX_PATH_LIST: firefly_types::ByteSize = firefly_types::ByteSize(1 << 30);
+
 fn read_paths(file: &Path) -> Result<Vec<PathBuf>> {
-    let list = std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+    let list = firefly_context::input::read(file, MAX_PATH_LIST)?;
     let separator = if list.contains(&0) { 0 } else { b'\n' };
     let paths = list.split(|byte| *byte == separator).filter(|path| !path.is_empty());
     let paths: Vec<_> = paths.map(|path| OsStr::from_bytes(path).into()).collect();

@@ -167,14 +167,21 @@ async fn print_ssh_config(context: &Context, job: Option<&str>, key: &std::path:
         format!("'{}'", path.display().to_string().replace('\'', r"'\''").replace('%', "%%"))
     };
     let (ff, state) = (quoted(&std::env::current_exe()?), quoted(&context.state));
+    let word = |text: &str| format!("\"{}\"", text.replace('\\', r"\\").replace('"', "\\\""));
+    let identity = word(&key.display().to_string().replace('%', "%%"));
+    let user =
+        if user.chars().all(|c| c.is_alphanumeric() || "._-".contains(c)) { user } else { word(&user) };
+    ensure!(
+        ![&ff, &state, &identity, &user].iter().any(|text| text.contains(char::is_control)),
+        "cannot write the ssh configuration: a path or the user name contains a control character; rename it"
+    );
     // Each connection has a new host key. The scheduler has already authenticated the job.
     let entry = format!(
-        "Host *{SSH_SUFFIX}\n    User {user}\n    ProxyCommand {ff} --state {state} job ssh %h\n    IdentityFile \"{}\"\n    \
-         IdentitiesOnly yes\n    StrictHostKeyChecking no\n    UserKnownHostsFile /dev/null\n    LogLevel ERROR",
-        key.display()
+        "Host *{SSH_SUFFIX}\n    User {user}\n    ProxyCommand {ff} --state {state} job ssh %h\n    IdentityFile {identity}\n    \
+         IdentitiesOnly yes\n    StrictHostKeyChecking no\n    UserKnownHostsFile /dev/null\n    LogLevel ERROR"
     );
     println!("{entry}");
-    let existing = std::fs::read_to_string(key.with_file_name("config")).unwrap_or_default();
+    let existing = firefly_context::input::read_text(&key.with_file_name("config")).unwrap_or_default();
     let overridden = overridden_options(&existing, &entry);
     if !overridden.is_empty() && !existing.contains(SSH_CONFIG_FILE) {
         eprintln!(
@@ -218,8 +225,7 @@ pub(super) async fn ssh(context: &Context, args: SshArgs, global: &Global) -> Re
     };
     ensure!(!std::io::stdin().is_terminal(), "this command is for ssh to run: see `ff job ssh --help`");
     let (public_key, (job, rank)) = (key.with_extension("pub"), job_and_rank(host));
-    let public_key = std::fs::read_to_string(&public_key)
-        .with_context(|| format!("cannot read {}", public_key.display()))?;
+    let public_key = firefly_context::input::read_text(&public_key)?;
     let mut stream = enter(context, job, rank, "ssh").await?;
     session_client::start_ssh(&mut stream, &public_key).await?;
     let ((mut from_job, mut to_job), runtime) = (tokio::io::split(stream), tokio::runtime::Handle::current());

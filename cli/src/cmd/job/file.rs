@@ -1,9 +1,9 @@
 //! A job as a file: what `ff job describe` prints and `ff job submit -f` reads.
 
 use crate::cmd::run::Wanted;
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail};
 use clap::{ArgAction, Args, FromArgMatches};
-use firefly_context::{STATE_VARIABLE, Usage};
+use firefly_context::{STATE_VARIABLE, Usage, input};
 use firefly_proto::scheduler::{Container, JobSpec, Pin};
 use firefly_types::migrate;
 use scheduler_client::{NEW_SNAPSHOT, SpecArgs};
@@ -79,9 +79,8 @@ pub(super) fn to_submit(spec: &mut SpecArgs, file: Option<&PathBuf>, command: &[
     if let Some(job) = HaiJob::find(&[path.display().to_string()])? {
         return Ok(Wanted::Hai(Box::new(job)));
     }
-    let bytes = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text = input::read_toml(path)?;
     let wrong = |what: String| anyhow!("{}: {}", path.display(), what.trim_end());
-    let text = firefly_types::text::decode(&bytes).map_err(|e| wrong(e.to_string()))?;
     let (mut file, options) = JobFile::parse(&text).map_err(|e| wrong(e.to_string()))?;
     if !command.is_empty() {
         file.command = command.to_vec();

@@ -127,7 +127,7 @@ pub(super) async fn run(
         let mut out = csv::Writer::from_writer(firefly_console::out::Out);
         rows(&results, &chosen, |value, _| value.to_string())
             .iter()
-            .try_for_each(|row| out.write_record(row))?;
+            .try_for_each(|row| out.write_record(row.iter().map(|cell| as_text(cell))))?;
         out.flush()?;
     } else {
         let rows = rows(&results, &chosen, |value, step| {
@@ -138,6 +138,12 @@ pub(super) async fn run(
         println!("{out}\n{}", available(&goals));
     }
     Ok(())
+}
+
+/// A CSV cell that no spreadsheet runs as a formula.
+fn as_text(cell: &str) -> String {
+    let is_formula = cell.trim_start().starts_with(['=', '+', '-', '@']) && cell.parse::<f64>().is_err();
+    format!("{}{cell}", if is_formula { "'" } else { "" })
 }
 
 fn available(goals: &Goals) -> String {
@@ -216,4 +222,15 @@ fn rows(
             .collect()
     };
     [header].into_iter().chain(results.iter().map(row)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_never_becomes_a_formula_and_numbers_stay_numbers() {
+        let cells = ["=cmd|x:last", " @a", "+1+a", "--lr 1", "-0.5", "-inf", "a=b"].map(as_text);
+        assert_eq!(cells, ["'=cmd|x:last", "' @a", "'+1+a", "'--lr 1", "-0.5", "-inf", "a=b"]);
+    }
 }

@@ -23,7 +23,7 @@ impl NodeConfig {
     /// Reads a configuration file. A listen address with a host name becomes a wildcard address, until
     /// `ff serve` resolves it.
     pub fn load(path: &Path) -> Result<Self> {
-        let mut table: toml::Table = firefly_types::config::load(path)?;
+        let mut table: toml::Table = firefly_context::input::configuration(path)?;
         let mut names: Vec<(u16, String)> = Vec::new();
         visit_listens(&mut table, &mut |text| {
             let named = parse_address(text).filter(|address| address.parse::<SocketAddr>().is_err());
@@ -36,7 +36,7 @@ impl NodeConfig {
         });
         if names.is_empty() {
             // Errors from the text have line numbers.
-            return Ok(firefly_types::config::load(path)?);
+            return firefly_context::input::configuration(path);
         }
         let mut config: Self = table.try_into().with_context(|| path.display().to_string())?;
         for (port, _) in &names {

@@ -4,15 +4,12 @@ mod file;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use clap::Parser;
-use firefly_context::{Context, Usage, sentence};
+use firefly_context::{Context, Usage, input, sentence};
 use firefly_proto::scheduler::{Container, JobSpec, ListNodesRequest};
 use scheduler_client::{SpecArgs, plain};
 use std::path::{Path, PathBuf};
-
-/// The size limit of a job file.
-const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// HAI's environment variables, apart from those shared with torchrun. A job has one process per node, so RANK and
 /// WORLD_SIZE count nodes, as in HAI.
@@ -160,11 +157,7 @@ fn read(path: &Path) -> Result<Option<String>> {
     if !matches!(extension.as_deref(), Some("yml" | "yaml")) {
         return Ok(None);
     }
-    let cannot = || format!("cannot read {}", path.display());
-    if std::fs::metadata(path).with_context(cannot)?.len() > MAX_FILE_BYTES {
-        return Err(Usage(format!("{} is too large for a job file", path.display())).into());
-    }
-    let bytes = std::fs::read(path).with_context(cannot)?;
+    let bytes = input::read(path, input::MAX_SCRIPT)?;
     if bytes.starts_with(b"#!") {
         return Ok(None);
     }

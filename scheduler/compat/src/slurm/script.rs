@@ -1,15 +1,10 @@
 //! Batch scripts: their `#SBATCH` lines, and how they are run.
 
-use anyhow::{Context as _, Result};
-use firefly_context::Usage;
+use anyhow::Result;
+use firefly_context::{Usage, input};
 use firefly_types::text::{decode, is_invisible};
 use scheduler_job::BatchCommand;
-use std::fs::File;
-use std::io::Read;
 use std::path::Path;
-
-/// The size limit of a script, far above the limit on a job's command.
-const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 
 /// A script's contents at submission. Later changes to the file have no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,19 +53,12 @@ impl Script {
 
 /// Reads a script or a similar file.
 pub(super) fn read_bounded(path: &Path) -> Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(MAX_SCRIPT_BYTES + 1).read_to_end(&mut bytes));
-    read.with_context(|| format!("cannot read {}", path.display()))?;
-    if bytes.len() as u64 > MAX_SCRIPT_BYTES {
-        let message = format!("cannot read {}: it is larger than 1 MiB; name a script", path.display());
-        return Err(Usage(message).into());
-    }
-    Ok(bytes)
+    input::read(path, input::MAX_SCRIPT)
 }
 
 /// Whether a file is a script with `#SBATCH` lines.
 pub(super) fn is_for_slurm(path: &Path) -> bool {
-    let is_file = std::fs::metadata(path).is_ok_and(|m| m.is_file() && m.len() < MAX_SCRIPT_BYTES);
+    let is_file = std::fs::metadata(path).is_ok_and(|m| m.is_file() && m.len() < input::MAX_SCRIPT.0);
     let text = is_file.then(|| std::fs::read(path).ok()).flatten().and_then(|bytes| decode(&bytes).ok());
     text.is_some_and(|text| {
         let text = text.trim_start();

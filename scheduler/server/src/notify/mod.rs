@@ -164,8 +164,7 @@ impl Notifier {
         let lines = incident.map_or(&[][..], |incident| &incident.lines);
         let text = lines.iter().fold(subject.clone(), |text, line| format!("{text}\n{line}"));
         let json = serde_json::json!({
-            // Chat services show this field. Slack and others read markup in it.
-            "text": text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('@', "@\u{200b}"),
+            "text": without_markup(&text),
             "event": event,
             "job": id.to_string(),
             "job_id": id.0,
@@ -178,7 +177,10 @@ impl Notifier {
         });
         // No line starts with a user's text, which `mail` could read as an escape.
         let reason = firefly_types::text::visible(&job.reason);
-        let details: String = lines.iter().flat_map(|line| ["Incident: ", line, "\n"]).collect();
+        let details: String = lines
+            .iter()
+            .map(|line| ["Incident: ", &firefly_types::text::visible(line), "\n"].concat())
+            .collect();
         let body = format!(
             "{subject}\n\nJob: {}\nState: {}\nReason: {reason}\n{details}",
             job.label(),
@@ -190,5 +192,23 @@ impl Notifier {
         let webhook = secrets::decrypt(&self.secret, spec, WEBHOOK).filter(|_| may_use_webhook(spec));
         let webhook = webhook.map(|url| (url, json.to_string()));
         Notification { job: job.id, epoch: job.epoch(), webhook, mail }
+    }
+}
+
+/// Text in which chat services find no mention, and no link with a misleading title. Slack reads its own markup, and
+/// others read Markdown.
+fn without_markup(text: &str) -> String {
+    let escapes = [("&", "&amp;"), ("<", "&lt;"), (">", "&gt;"), ("@", "@\u{200b}"), ("](", "]\u{200b}(")];
+    escapes.iter().fold(text.to_owned(), |text, (markup, escaped)| text.replace(markup, escaped))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_jobs_name_makes_no_mention_or_link() {
+        let text = without_markup("<!channel> @all [log](https://example.org)");
+        assert_eq!(text, "&lt;!channel&gt; @\u{200b}all [log]\u{200b}(https://example.org)");
     }
 }
