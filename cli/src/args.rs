@@ -186,7 +186,20 @@ pub fn parse(words: &[std::ffi::OsString]) -> Result<Cli, clap::Error> {
         // Only now, so that other commands do not pay for the rendering.
         .or_else(|_| groups::with_grouped_help(command()).try_get_matches_from(words))
         .map_err(|error| verbs::with_full_commands(error, &command()))?;
+    refuse_urls(&matches, matches!(matches.subcommand_name(), Some("fs" | "backup")))
+        .map_err(|error| command().error(clap::error::ErrorKind::InvalidValue, error))?;
     Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command()))
+}
+
+/// Checks every argument that is a path.
+fn refuse_urls(matches: &clap::ArgMatches, allows_fs3: bool) -> Result<(), firefly_context::Usage> {
+    let paths = |id: &clap::Id| matches.try_get_many::<std::path::PathBuf>(id.as_str()).ok().flatten();
+    for path in matches.ids().filter_map(paths).flatten() {
+        if !(allows_fs3 && path.starts_with("fs3:")) {
+            firefly_context::input::refuse_url(path)?;
+        }
+    }
+    matches.subcommand().map_or(Ok(()), |(_, matches)| refuse_urls(matches, allows_fs3))
 }
 
 /// `ff` and the Slurm commands.

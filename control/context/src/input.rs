@@ -13,6 +13,23 @@ pub const MAX_SCRIPT: ByteSize = ByteSize(1 << 20);
 /// A configuration may list thousands of users.
 const MAX_TEXT: ByteSize = ByteSize(16 << 20);
 
+/// Fails if a local path is a URL, which would otherwise name a directory such as `s3:`.
+pub fn refuse_url(path: &Path) -> Result<(), Usage> {
+    let text = path.to_string_lossy();
+    let is_scheme = |word: &str| {
+        word.starts_with(char::is_alphabetic)
+            && word.chars().all(|c| c.is_alphanumeric() || "+-.".contains(c))
+    };
+    // The rest of a URL may be secret.
+    match text.split_once("://").filter(|(scheme, _)| is_scheme(scheme)) {
+        Some((scheme, _)) => Err(Usage(format!(
+            "cannot use the URL {scheme}://… as a path: give a path on a local disk or on a mount, and copy the \
+             data with a tool such as rclone if it is elsewhere"
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Reads a file or a pipe of at most `limit` bytes.
 pub fn read(path: &Path, limit: ByteSize) -> Result<Vec<u8>> {
     let read = |file: File| {

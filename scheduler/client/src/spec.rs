@@ -454,6 +454,9 @@ fn absolute(directory: &str) -> Result<String> {
 
 /// Gives a job without a name the default one, and makes its paths absolute.
 fn complete(spec: &mut JobSpec) -> Result<()> {
+    for path in [&spec.working_directory, &spec.output, &spec.error] {
+        firefly_context::input::refuse_url(path.as_ref())?;
+    }
     spec.name = match spec.name.trim() {
         "" => default_name(&spec.command),
         name => name.to_owned(),

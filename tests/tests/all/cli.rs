@@ -300,6 +300,23 @@ fn collectives_are_measured_and_examined_without_a_cluster() {
 }
 
 #[test]
+fn a_url_is_never_taken_for_a_local_path() {
+    let dir = tempfile::tempdir().unwrap();
+    for line in [
+        "fs get -r /model s3://bucket/model",
+        "fs get /model fs3://copy",
+        "fs put https://example.org/a /a",
+        "sim gen -o gs://bucket/jobs.csv",
+        "run -w fs3://project true",
+        "run -o s3://bucket/log true",
+    ] {
+        let mut command = bare(&Vec::from_iter(line.split(' ')));
+        command.current_dir(&dir);
+        ran(command).fails(2, "cannot use the URL");
+    }
+}
+
+#[test]
 fn a_huge_input_file_is_refused() {
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().set_len((1 << 30) + 1).unwrap();

@@ -44,7 +44,11 @@ pub(super) async fn run(
     let verb = if direction == Direction::Put { "put" } else { "get" };
     let mut resolved = paths.to_vec();
     let (sources, to) = resolved.split_at_mut(paths.len().saturating_sub(1));
-    let in_fs3 = if direction == Direction::Put { each(to, Role::Change) } else { each(sources, Role::Read) };
+    let (local, in_fs3) = match direction {
+        Direction::Put => (sources, each(to, Role::Change)),
+        Direction::Get => (to, each(sources, Role::Read)),
+    };
+    local.iter().try_for_each(|path| firefly_context::input::refuse_url(path))?;
     resolve_paths(in_fs3, global).await?;
     let (start, bar) = (Instant::now(), progress_bar(verb, global));
     let progress = |done, total| {
