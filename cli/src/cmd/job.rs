@@ -207,9 +207,17 @@ pub enum JobCommand {
         args: losses::LossesArgs,
     },
     /// Resubmit a job as a new job with the same specification, and print its ID
+    ///
+    /// Options, and a command after `--`, override the specification. A job with a code snapshot gets a new copy of
+    /// the same code, without the first run's results.
     Rerun {
         /// Job ID or name
         job: String,
+        #[command(flatten)]
+        spec: Box<SpecArgs>,
+        /// Command to run instead of the original one
+        #[arg(last = true, value_name = "COMMAND")]
+        command: Vec<String>,
     },
     /// Show, check or reload the scheduling policy
     ///
@@ -308,10 +316,15 @@ pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
         }
         JobCommand::Acct { args } => acct::print(&mut scheduler, args, global.json).await,
         JobCommand::Losses { args } => losses::print(&mut scheduler, args, global.json).await,
-        JobCommand::Rerun { job } => {
-            let spec = scheduler_server::once_more(get(&mut scheduler, &job).await?);
-            let id = submit(&context, spec.context("the scheduler did not return the job's specification")?)
-                .await?;
+        JobCommand::Rerun { job, mut spec, command } => {
+            let original = scheduler_server::once_more(get(&mut scheduler, &job).await?);
+            let mut original = original.context("the scheduler did not return the job's specification")?;
+            if !command.is_empty() {
+                original.command = command;
+            }
+            // The earlier snapshot is that of another directory.
+            spec.snapshot |= spec.workdir.is_some() && !spec.no_snapshot && !original.snapshot.is_empty();
+            let id = scheduler_client::resubmit(&context, spec.over(original)?).await?;
             run::announce(&context, id, global.json)
         }
         JobCommand::Policy { reload, .. } => policy(&mut scheduler, reload, global.json).await,

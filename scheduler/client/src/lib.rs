@@ -38,5 +38,7 @@ pub use scheduler_job::Raw;
 pub use signal::{preempt_signal, signal_number};
 pub use spec::{FaultArgs, SpecArgs, plain, priority, priority_name};
 pub use status::{incident_json, is_final, label, ran, state_name, state_word, to_json, why};
-pub use submit::{FollowOptions, check, exit_code, follow_to_end, submit, submit_and_follow, with_input};
+pub use submit::{
+    FollowOptions, check, exit_code, follow_to_end, resubmit, submit, submit_and_follow, with_input,
+};
 pub use values::{Array, Predecessor};

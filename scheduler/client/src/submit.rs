@@ -196,13 +196,26 @@ async fn resolve_image(context: &Context, spec: &mut JobSpec) -> Result<()> {
 }
 
 /// Submits a job, after taking its code snapshot if it asks for one.
-pub async fn submit(context: &Context, mut spec: JobSpec) -> Result<JobId> {
+pub async fn submit(context: &Context, spec: JobSpec) -> Result<JobId> {
+    submit_as(context, spec, false).await
+}
+
+/// Submits an earlier job's specification. The new job gets its own copy of that job's code snapshot.
+pub async fn resubmit(context: &Context, spec: JobSpec) -> Result<JobId> {
+    submit_as(context, spec, true).await
+}
+
+async fn submit_as(context: &Context, mut spec: JobSpec, is_rerun: bool) -> Result<JobId> {
     crate::pins::resolve(context, &mut spec)?;
     resolve_image(context, &mut spec).await?;
-    if spec.snapshot != NEW_SNAPSHOT {
+    let snapshot = if spec.snapshot == NEW_SNAPSHOT {
+        Box::pin(Snapshot::take(context, &mut spec)).await?
+    } else if is_rerun && !spec.snapshot.is_empty() {
+        Box::pin(Snapshot::renew(context, &mut spec)).await?
+    } else {
         return send(context, spec).await;
-    }
-    let (snapshot, user) = (Box::pin(Snapshot::take(context, &mut spec)).await?, spec.user.clone());
+    };
+    let user = spec.user.clone();
     let sent = send(context, spec).await;
     match &sent {
         Ok(job) => Box::pin(snapshot.keep(context, *job, &user)).await,

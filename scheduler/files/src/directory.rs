@@ -92,6 +92,10 @@ impl Directory {
         .await
     }
 
+    pub(crate) async fn read_link(&self, path: &Path) -> io::Result<PathBuf> {
+        run("read the link", self.root.join(path), |path| fs::read_link(path)).await
+    }
+
     pub(crate) async fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         run("read", self.root.join(path), |path| fs::read(path)).await
     }

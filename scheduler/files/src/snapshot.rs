@@ -42,6 +42,14 @@ fn identity(file: &Attributes) -> Identity {
     (file.inode, file.size, file.mtime_ns)
 }
 
+fn new_path() -> PathBuf {
+    Path::new(SNAPSHOTS).join(format!("{:016x}", rand::random::<u64>()))
+}
+
+fn summary(files: usize, bytes: u64) -> String {
+    format!("files: {files}, size: {}", ByteSize(bytes))
+}
+
 #[derive(Serialize, Deserialize)]
 struct Record {
     job: u64,
@@ -75,8 +83,7 @@ impl Snapshot {
         let tree = Worktree::list(&source).await.with_context(failed)?;
         let context = &discovered(context).await.with_context(failed)?;
         let (storage, earlier) = Storage::open(context, "ff run").await.with_context(failed)?;
-        let path = Path::new(SNAPSHOTS).join(format!("{:016x}", rand::random::<u64>()));
-        let summary = format!("files: {}, size: {}", tree.files.len(), ByteSize(tree.bytes));
+        let (path, summary) = (new_path(), summary(tree.files.len(), tree.bytes));
         let mut snapshot = Self { storage, earlier, path, files: BTreeSet::new(), summary };
         if let Err(error) = snapshot.fill(context, &source, &tree).await {
             snapshot.discard().await;
@@ -124,19 +131,77 @@ impl Snapshot {
         for (name, target) in links {
             fs.symlink(&target, &path.join(name)).await?;
         }
-        if let (Some(original), Storage::Fs3(fs)) = (&original, fs) {
-            let clones = stream::iter(&tree.files).map(async |name| {
-                let (from, to) = (original.join(name), path.join(name));
-                fs.copy_file(&from, &to).await?;
-                fs.set_mode(&to, fs.metadata(&from).await?.mode & 0o777).await
-            });
-            clones.buffer_unordered(MAX_CLONES_IN_FLIGHT).try_collect::<()>().await?;
+        if let Some(original) = &original {
+            self.copy_files(original, &tree.files).await?;
         } else {
             let paths = tree.files.iter().map(|name| (source.join(name), path.join(name))).collect();
             fs.put(paths, &|_, _| {}).await?;
         }
-        fs.sync().await?;
-        self.files = walk(fs, path).await?.iter().map(|(_, file)| identity(file)).collect();
+        self.record_files().await
+    }
+
+    /// Makes a rerun use a new copy of the code in its snapshot, without the files that the earlier job has written.
+    pub async fn renew(context: &Context, spec: &mut JobSpec) -> Result<Self> {
+        let original = PathBuf::from(&spec.snapshot);
+        let failed = || format!("cannot copy the code snapshot /{} for the rerun", original.display());
+        ensure!(
+            !context.cluster.cluster_id.is_empty(),
+            "{}: that needs cluster.toml and a user token, which a job's token cannot replace",
+            failed()
+        );
+        let context = &discovered(context).await.with_context(failed)?;
+        let (storage, earlier) = Storage::open(context, "ff job rerun").await.with_context(failed)?;
+        let path = new_path();
+        let mut snapshot = Self { storage, earlier, path, files: BTreeSet::new(), summary: String::new() };
+        if let Err(error) = snapshot.fill_from(&original).await {
+            snapshot.discard().await;
+            return Err(error.context(failed()));
+        }
+        spec.snapshot = snapshot.path.display().to_string();
+        Ok(snapshot)
+    }
+
+    async fn fill_from(&mut self, original: &Path) -> Result<()> {
+        const ADVICE: &str = "pass --snapshot to run the current code instead";
+        let (fs, path) = (&self.storage, &self.path);
+        let record = optional(fs.read(original.with_extension("json")).await)?;
+        let record: Record = serde_json::from_slice(&record.context(format!("it is missing; {ADVICE}"))?)?;
+        fs.create_dir(path, 0o700).await?;
+        ensure!(
+            fs.attributes(path).await?.uid == fs.attributes(original).await?.uid,
+            "it belongs to another user; ask its owner to rerun the job"
+        );
+        let mut missing: BTreeSet<u64> = record.files.iter().map(|(inode, ..)| *inode).collect();
+        let (mut files, mut bytes) = (Vec::new(), 0);
+        for (from, file) in walk(fs, original).await? {
+            let name = from.strip_prefix(original)?;
+            // A directory's identity changes with its entries.
+            if file.is_dir && missing.remove(&file.inode) {
+                fs.create_dir_all(path.join(name), 0o755).await?;
+            } else if record.files.contains(&identity(&file)) && missing.remove(&file.inode) {
+                if file.is_link {
+                    fs.symlink(&fs.read_link(&from).await?, &path.join(name)).await?;
+                } else {
+                    bytes += file.size;
+                    files.push(name.to_owned());
+                }
+            }
+        }
+        ensure!(missing.is_empty(), "{} of its files have been changed or removed; {ADVICE}", missing.len());
+        self.copy_files(original, &files).await?;
+        self.summary = summary(files.len(), bytes);
+        self.record_files().await
+    }
+
+    async fn copy_files(&self, original: &Path, names: &[PathBuf]) -> std::io::Result<()> {
+        let copies = stream::iter(names)
+            .map(async |name| self.storage.copy_file(&original.join(name), &self.path.join(name)).await);
+        copies.buffer_unordered(MAX_CLONES_IN_FLIGHT).try_collect().await
+    }
+
+    async fn record_files(&mut self) -> Result<()> {
+        self.storage.sync().await?;
+        self.files = walk(&self.storage, &self.path).await?.iter().map(|(_, file)| identity(file)).collect();
         Ok(())
     }
 
@@ -274,7 +339,7 @@ async fn remove_expired(fs: &Storage, context: &Context, user: &str, uid: u32) -
     let request =
         ListJobsRequest { all: true, own: true, arrays: true, user: user.into(), ..Default::default() };
     let jobs = list_jobs(context, request).await?;
-    // A rerun uses the snapshot of its original.
+    // A job file may name the snapshot of another job.
     let used: BTreeSet<PathBuf> =
         jobs.into_iter().filter_map(|job| Some(job.spec?.snapshot.into())).collect();
     let mut scheduler = context.scheduler().await?;

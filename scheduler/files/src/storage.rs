@@ -149,6 +149,21 @@ impl Storage {
         forward!(self, symlink(target, path))
     }
 
+    pub(crate) async fn read_link(&self, path: &Path) -> io::Result<PathBuf> {
+        forward!(self, read_link(path))
+    }
+
+    /// Copies a regular file within the storage, with its mode. On fs3, the copy is a clone.
+    pub(crate) async fn copy_file(&self, from: &Path, to: &Path) -> io::Result<()> {
+        match self {
+            Self::Fs3(fs) => {
+                fs.copy_file(from, to).await?;
+                Ok(fs.set_mode(to, fs.metadata(from).await?.mode & 0o777).await?)
+            }
+            Self::Directory(dir) => dir.put(vec![(dir.root().join(from), to.to_owned())], &|_, _| {}).await,
+        }
+    }
+
     pub(crate) async fn set_mode(&self, path: impl AsRef<Path>, mode: u32) -> io::Result<()> {
         forward!(self, set_mode(path.as_ref(), mode))
     }

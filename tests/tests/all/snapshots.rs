@@ -10,6 +10,33 @@ const PROJECT: &str = "mkdir -p lib data; echo 'echo old' > lib/code.sh; echo la
     ln -s code.sh lib/link.sh";
 
 #[test]
+fn a_rerun_starts_clean_keeps_the_first_results_and_takes_overrides() {
+    if !is_supported() {
+        return;
+    }
+    let (cluster, mount) = mounted_cluster();
+    let run = |text: &str| script(&cluster, &mount, text);
+    let train = "echo 'echo lr $LR >> lib/result; mkdir checkpoint' >> run.sh";
+    run(&format!(
+        "mkdir a; cd a; {PROJECT}; {train}; LR=1 ff run --snapshot ./run.sh; echo 'echo new' > lib/code.sh"
+    ))
+    .ok();
+    let rerun = |options: &str| {
+        run(&format!("job=$(ff job rerun {options}); ff job wait $job >&2; ff job logs $job"))
+    };
+    assert_eq!(rerun("j1 -e LR=2").ok(), "old\nlarge\n");
+    let result = |job: &str| {
+        let snapshot = mount.join(&status(&cluster, job)["snapshot"].as_str().unwrap()[1..]);
+        std::fs::read_to_string(snapshot.join("lib/result")).unwrap()
+    };
+    assert_eq!(["j1", "j2"].map(result), ["lr 1\n", "lr 2\n"]);
+
+    assert_eq!(rerun("j2 -- sh -c 'echo $LR; echo >> lib/code.sh'").ok(), "2\n");
+    rerun("j3").fails(1, "1 of its files have been changed or removed; pass --snapshot");
+    assert_eq!(rerun("j1 --snapshot").ok(), "new\nlarge\n");
+}
+
+#[test]
 fn a_job_runs_the_code_of_its_submission() {
     if !is_supported() {
         return;

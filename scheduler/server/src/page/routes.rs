@@ -251,6 +251,13 @@ async fn resubmit(session: &WebSession, job: String, idempotency_key: String) ->
             format!("cannot run {} again: it belongs to another user; ask its owner to rerun it", old.label);
         return Err(ApiError(status(ErrorKind::PermissionDenied, what)));
     }
+    if old.spec.as_ref().is_some_and(|spec| !spec.snapshot.is_empty()) {
+        let what = format!(
+            "cannot run {0} again here: it would overwrite the results in its code snapshot; use `ff job rerun {0}`",
+            old.label
+        );
+        return Err(ApiError(status(ErrorKind::InvalidArgument, what)));
+    }
     let request = wire::SubmitRequest { spec: once_more(old), idempotency_key };
     let new = service.submit(session.ask("Submit", request)?).await?.into_inner();
     found(&json!({ "job": JobId(new.job_id).to_string() }))
