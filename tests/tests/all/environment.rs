@@ -12,7 +12,7 @@ fn a_job_inherits_the_environment_and_its_credentials_are_secret() {
     let run = |text: &str| script(&cluster, cluster.dir(), &format!("{exports}; {text}"));
     let program = "echo $SEED $HF_TOKEN ${#HF_TOKEN} $DB ${#DB}\n";
     std::fs::write(cluster.dir().join("show.sh"), format!("#!/bin/sh\n{program}")).unwrap();
-    std::fs::write(cluster.dir().join("job.toml"), "command = ['sh', 'show.sh']").unwrap();
+    std::fs::write(cluster.dir().join("job.toml"), "command = ['sh', 'show.sh']\nworkdir = '.'").unwrap();
     run("ff job submit sh show.sh; ff job submit -f job.toml; ff sbatch show.sh; ff run ff run sh show.sh")
         .ok();
     let again = "ff job rerun j1; ff job describe j1 > again.toml; ff job submit -f again.toml";

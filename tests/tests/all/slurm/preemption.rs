@@ -27,11 +27,14 @@ fn a_batch_script_does_not_continue_after_a_preempted_step() {
     let run = |line: &[&str]| tool(&cluster, &work_dir, line);
     std::fs::write(work_dir.join("train.py"), TRAINER).unwrap();
     let publish = "echo $FIREFLY_EPOCH >> $SLURM_JOB_ID.published";
+    // This step occupies the script's node, so that the next one has no task there.
+    let other = "srun -N1 -n1 sh -c 'touch busy; until [ -e 2.0.saved ]; do sleep 0.05; done' &
+                 until [ -e busy ]; do sleep 0.05; done";
     for (job, step, tasks, published) in [
-        ("1", format!("sh -c 'python3 -S train.py && {publish}'"), 2, "2\n2\n2\n"),
-        ("2", "-N1 -n1 -r1 python3 -S train.py".into(), 1, "2\n"),
+        ("1", format!("srun sh -c 'python3 -S train.py && {publish}'"), 2, "2\n2\n2\n"),
+        ("2", format!("{other}; srun -N1 -n1 python3 -S train.py"), 1, "2\n"),
     ] {
-        run(&["sbatch", "-N2", "--suspendable=100s", "--wrap", &format!("srun {step}; {publish}")]).ok();
+        run(&["sbatch", "-N2", "--suspendable=100s", "--wrap", &format!("{step}; {publish}")]).ok();
         let files = |suffix: &'static str| (0..tasks).map(move |task| format!("{job}.{task}.{suffix}"));
         eventually("the tasks run", || files("ready").all(|name| work_dir.join(name).exists()));
         cluster.ff(&["job", "suspend", "--wait", job]).ok();
