@@ -22,7 +22,7 @@ fn a_job_inherits_the_environment_and_its_credentials_are_secret() {
         assert_eq!(cluster.ff(&["job", "logs", job]).ok(), "seed-seven *** 13 *** 34\n", "{job}");
         assert!(!cluster.ff(&["job", "describe", job]).ok().contains("-planted"), "{job}");
     }
-    assert!(is_stored(cluster.local.state(), "seed-seven") && !is_stored(cluster.local.state(), "-planted"));
+    assert!(is_stored(cluster.local.state(), "seed-seven") && !is_stored(cluster.local.state(), "planted"));
 
     let local = run("ff run sh -c 'echo $RANK ${HOSTNAME-} ${TORCHELASTIC_USE_AGENT_STORE-}'");
     assert_eq!(local.ok(), "0\n");
