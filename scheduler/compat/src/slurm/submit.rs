@@ -96,14 +96,22 @@ async fn wait(context: &Context, id: JobId) -> Result<ExitCode> {
     let mut scheduler = context.scheduler().await?;
     let job = wait_until(&mut scheduler, &id.to_string(), is_final).await?;
     if job.parts.is_empty() || job.state() == JobState::Succeeded {
-        return Ok(exit_code(&job));
+        return Ok(report(&job));
     }
     let request =
         ListJobsRequest { all: true, brief: true, job_ids: vec![id.0], ..ListJobsRequest::default() };
     let has_failed = |job: &Job| job.array_job_id == Some(id.0) && job.state() != JobState::Succeeded;
     let members =
         firefly_context::list_jobs(&mut scheduler, request, has_failed).await.map_err(|s| sentence(&s))?;
-    Ok(exit_code(members.iter().max_by_key(|job| job.exit_code).unwrap_or(&job)))
+    Ok(report(members.iter().max_by_key(|job| job.exit_code).unwrap_or(&job)))
+}
+
+/// Returns a job's exit code. If its script could not be started, no output file may exist to say why.
+fn report(job: &Job) -> ExitCode {
+    if job.state() == JobState::Failed && matches!(job.exit_code, None | Some(126 | 127)) {
+        eprintln!("sbatch: error: {} failed: {}", job.label, firefly_types::text::visible(&job.reason));
+    }
+    exit_code(job)
 }
 
 pub(super) async fn test_only(tool: &str, context: &Context, spec: JobSpec) -> Result<ExitCode> {
