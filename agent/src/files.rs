@@ -41,7 +41,7 @@ use crate::cleaner;
 use crate::gpu::{Device, positions};
 use crate::sys::Process;
 use firefly_proto::scheduler::Container;
-use scheduler_job::TaskLayout;
+use scheduler_job::{OutputMode, TaskLayout};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -110,6 +110,9 @@ pub(crate) struct Prepare {
     pub(crate) output: String,
     #[serde(default)]
     pub(crate) error: String,
+    /// `None`: only those files and the log get the output.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) output_mode: Option<OutputMode>,
     #[serde(default)]
     pub(crate) umask: Option<u32>,
     /// Standard input will come; see `shim::input`.

@@ -326,6 +326,7 @@ impl Ranks {
         let tmp = tmp.map_err(CreateError::of_job_if(&[io::ErrorKind::StorageFull]))?;
         let prepare = Prepare {
             version: files::VERSION,
+            output_mode: scheduler_job::OutputMode::of(&spec),
             warning: signals::warning(&spec, order.time_left_ms),
             preempt_signal: spec.preempt_signal,
             job: key.job,

@@ -47,6 +47,7 @@ impl Shim {
         self.has_command_exited = true;
         self.kill_all();
         while !sys::children().is_empty() && self.report_obstacle() {
+            self.serve_reader();
             self.check_stop();
             children::kill_all(None, self.prepare.cell.as_ref());
         }
@@ -74,7 +75,7 @@ impl Shim {
         }
         self.await_output_files(since);
         let Some(loss) =
-            self.streams.error_on_fs3().or_else(|| self.await_changes(since).map(|loss| (loss, true)))
+            self.streams.file_error(deadline).or_else(|| self.await_changes(since).map(|loss| (loss, true)))
         else {
             return exit;
         };
@@ -116,6 +117,7 @@ impl Shim {
             self.streams.log("ff: the command has exited; waiting until fs3 has its writes");
             let _ = self.publish();
         }
+        self.serve_reader();
         pause(since);
         self.check_stop();
     }

@@ -17,6 +17,7 @@ pub(crate) const END: &str = "input.end";
 pub(crate) const SIZE: &str = "input.size";
 /// The terminal's end-of-file character.
 const END_OF_TEXT: &[u8] = b"\x04";
+const PIPE_BYTES: usize = 1 << 20;
 
 /// Forwards input to the program.
 pub(crate) struct InputForwarder {
@@ -34,6 +35,8 @@ pub(crate) struct InputForwarder {
 impl InputForwarder {
     pub(crate) fn new(dir: &Path, program: OwnedFd, terminal: bool) -> io::Result<Self> {
         sys::set_nonblocking(&program)?;
+        // Each round of forwarding has a fixed cost. A terminal has no such size, and a refusal only costs speed.
+        let _ = rustix::pipe::fcntl_setpipe_size(&program, PIPE_BYTES);
         let program = Some(program.into());
         Ok(Self {
             dir: dir.to_owned(),

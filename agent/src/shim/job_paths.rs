@@ -113,7 +113,7 @@ impl JobPaths {
                 let file = file.ok_or_else(|| failed(rustix::io::Errno::MFILE.into()))?;
                 let is_on_fs3 = crate::mounts::has_file(&prepare.mount_source, &file);
                 let mut file = OutputFile::new(file, path.clone(), self.user.clone()).map_err(failed)?;
-                file.is_on_fs3 = is_on_fs3;
+                (file.is_on_fs3, file.is_required) = (is_on_fs3, true);
                 streams.add_file(targets, &file);
                 if was_too_late > 0 {
                     streams.log(&format!(

@@ -2,6 +2,7 @@
 //! barrier, runs it, keeps its output and records its end. One poll loop, which never waits for a path of the
 //! job: see `job_paths`, `spawn` and `output_file`.
 
+mod attachment;
 mod callers;
 mod children;
 mod code;
@@ -25,6 +26,7 @@ mod path_helper;
 mod pins;
 pub(crate) mod port;
 mod preemption;
+mod reader;
 mod sessions;
 mod slurm;
 mod spawn;
@@ -121,6 +123,15 @@ pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ! {
         }
     };
     std::process::exit(code)
+}
+
+/// Waits until a descriptor is ready. The timeout must be less than a second.
+fn poll_for(mut fds: Vec<PollFd<'_>>, timeout: Duration) -> io::Result<()> {
+    let timeout = rustix::event::Timespec { tv_sec: 0, tv_nsec: timeout.subsec_nanos().into() };
+    match poll(&mut fds, Some(&timeout)) {
+        Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
+        Err(e) => Err(e.into()),
+    }
 }
 
 fn no_container(cause: String) -> String {
@@ -321,9 +332,9 @@ impl Shim {
                 self.check_preemption();
                 // A failure must not end a running rank, and the next turn tries again.
                 let _ = self.publish();
-                self.sessions.serve(&self.prepare, &self.env, self.namespace.as_ref());
-                self.check_idle();
             }
+            self.serve_sessions();
+            self.check_idle();
             let reaped = children::reap(self.status.process, |pid, exit| self.callers.note_exit(pid, exit))?;
             exit = reaped.map(|exit| self.callers.reported_exit(exit)).or(exit);
             self.terminate_callers();
@@ -385,6 +396,7 @@ impl Shim {
         self.probe = self.prepare.probe.then(|| delivery::install(&files::of_user(&self.dir)));
         let created = self.status_dir.create(user.as_ref());
         created.map_err(|cause| format!("cannot create the rank's status directory: {cause}"))?;
+        self.streams.set_default_file(&self.prepare, user.clone());
         self.paths = Some(JobPaths::request(&self.prepare, user)?);
         Ok(())
     }
@@ -495,17 +507,12 @@ impl Shim {
         fds.extend(self.ear.iter().map(|ear| PollFd::new(ear.file(), PollFlags::IN)));
         fds.extend(self.building.iter().map(|helper| PollFd::new(&helper.output, PollFlags::IN)));
         fds.extend(self.pinning.iter().map(|helper| PollFd::new(&helper.output, PollFlags::IN)));
-        if self.status.state == State::Running {
+        if self.status.state == State::Running || self.streams.attachment.is_some() {
             fds.extend(self.sessions.descriptors().map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
         }
         let feed = self.feed.as_ref().and_then(input::InputForwarder::blocked);
         fds.extend(feed.map(|program| PollFd::new(program, PollFlags::OUT)));
-        let timeout = rustix::event::Timespec { tv_sec: 0, tv_nsec: TICK.subsec_nanos().into() };
-        match poll(&mut fds, Some(&timeout)) {
-            Ok(_) => Ok(()),
-            Err(rustix::io::Errno::INTR) => Ok(()),
-            Err(e) => Err(e.into()),
-        }
+        poll_for(fds, TICK)
     }
 
     /// Opens the barrier. False if the command could not be run.
@@ -680,6 +687,7 @@ impl Shim {
         let error = launch::error_file(&self.dir);
         self.probe.iter().flatten().for_each(|dir| delivery::release(dir));
         self.status_dir.release().iter().for_each(|warning| self.streams.announce(warning));
+        self.await_reader();
         let deadline = self.flush_deadline();
         self.streams.close_files(deadline);
         self.status.out_of_memory = starved.is_some();

@@ -1,9 +1,10 @@
 //! Output of a rank, cut into lines.
 
+use super::attachment::Attachment;
 use super::output_file::OutputFile;
 use crate::spool::{Line, MOST_LINE_BYTES};
 use crate::sys;
-use scheduler_job::Masker;
+use scheduler_job::{LineBuffer, Masker};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
@@ -20,7 +21,12 @@ pub(crate) struct Pipe {
     stderr: bool,
     partial: Vec<u8>,
     since: Instant,
-    copy: Option<OutputFile>,
+    pub(super) copy: Option<OutputFile>,
+    /// The unfinished line, if other ranks may write to the same file, and the time of its last check.
+    unwritten: Option<(LineBuffer, Instant)>,
+    /// The log gets no output for now, because an attached command gets more than the log could keep.
+    pub(super) skips_log: bool,
+    skipped_bytes: usize,
     masker: Masker,
     /// It is a terminal: somebody reads along, and every byte matters.
     raw: bool,
@@ -43,6 +49,9 @@ impl Pipe {
             partial: Vec::new(),
             since: Instant::now(),
             copy,
+            unwritten: None,
+            skips_log: false,
+            skipped_bytes: 0,
             masker,
             raw: false,
             exact: false,
@@ -51,6 +60,11 @@ impl Pipe {
 
     pub(crate) fn exact(self, exact: bool) -> Self {
         Self { exact, ..self }
+    }
+
+    /// With `is_shared`, the file gets only whole lines.
+    pub(super) fn shared(self, is_shared: bool) -> Self {
+        Self { unwritten: is_shared.then(|| (LineBuffer::default(), Instant::now())), ..self }
     }
 
     /// The other end of a rank's terminal.
@@ -68,10 +82,12 @@ impl Pipe {
     }
 
     /// Takes what is there. False at the end of the pipe.
-    pub(crate) fn read(&mut self, lines: &mut Vec<Line>) -> bool {
+    pub(super) fn read(&mut self, lines: &mut Vec<Line>, mut attachment: Option<&mut Attachment>) -> bool {
         let mut buffer = [0; 64 << 10];
         let mut taken = 0;
-        while taken < READ_BYTES && self.is_ready() {
+        // A blocked file must not cost the attached command the last bytes in the pipe.
+        let is_draining = attachment.as_deref().is_some_and(|attachment| attachment.is_draining);
+        while taken < READ_BYTES && (is_draining || self.is_ready()) {
             match self.file.read(&mut buffer) {
                 Ok(0) => {
                     self.finish(lines);
@@ -79,6 +95,7 @@ impl Pipe {
                 }
                 Ok(n) => {
                     taken += n;
+                    attachment.iter_mut().for_each(|attachment| attachment.push(self.stderr, &buffer[..n]));
                     let masked = self.masker.push(&buffer[..n]);
                     self.pass_on(&masked, lines);
                 }
@@ -93,13 +110,33 @@ impl Pipe {
         if !self.partial.is_empty() && self.since.elapsed() >= PARTIAL {
             self.flush(lines);
         }
+        if let (Some(copy), Some((line, checked))) = (&self.copy, &mut self.unwritten)
+            && checked.elapsed() >= LineBuffer::STALE_INTERVAL
+        {
+            copy.write(&line.take_stale(false));
+            *checked = Instant::now();
+        }
         true
     }
 
     /// Writes masked output to the file and the log.
     fn pass_on(&mut self, bytes: &[u8], lines: &mut Vec<Line>) {
-        if let Some(copy) = &self.copy {
-            copy.write(bytes);
+        match (&self.copy, &mut self.unwritten) {
+            (Some(copy), Some((line, _))) => copy.write(&line.push(bytes)),
+            (Some(copy), None) => copy.write(bytes),
+            (None, _) => {}
+        }
+        if self.skips_log {
+            self.skipped_bytes += bytes.len();
+            return;
+        }
+        if self.skipped_bytes > 0 {
+            self.flush(lines);
+            let skipped = std::mem::take(&mut self.skipped_bytes);
+            lines.extend(now_lines(
+                &format!("[{skipped} bytes of output went only to the attached command]"),
+                true,
+            ));
         }
         if self.raw {
             let piece = |bytes: &[u8]| Line {
@@ -120,7 +157,11 @@ impl Pipe {
     /// Passes on the withheld output and the unfinished line, at the end of the output.
     pub(crate) fn finish(&mut self, lines: &mut Vec<Line>) {
         let withheld = self.masker.finish();
+        self.skips_log = false;
         self.pass_on(&withheld, lines);
+        if let (Some(copy), Some((line, _))) = (&self.copy, &mut self.unwritten) {
+            copy.write(&line.finish());
+        }
         self.flush(lines);
     }
 
@@ -210,10 +251,10 @@ mod tests {
         let mut lines = Vec::new();
         for bytes in writes {
             write.write_all(bytes).unwrap();
-            assert!(pipe.read(&mut lines));
+            assert!(pipe.read(&mut lines, None));
         }
         drop(write);
-        assert!(!pipe.read(&mut lines));
+        assert!(!pipe.read(&mut lines, None));
         lines.iter().map(|l| String::from_utf8(l.bytes.clone()).unwrap()).collect()
     }
 

@@ -1,13 +1,16 @@
-//! The job's output file (`--output`), which receives the ranks' masked output in addition to
+//! The job's output file (`--output`, or the default one), which receives the ranks' masked output in addition to
 //! the job log.
 //! A separate thread with the user's rights writes the file, so that a hung file system cannot block the shim.
 
 use crate::files::Prepare;
 use crate::sys::{self, Credentials};
-use scheduler_job::{OutputNames, OutputSource};
+use rustix::process::geteuid;
+use scheduler_job::{OutputNames, OutputSource, default_output_name};
+use std::cell::LazyCell;
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
@@ -22,6 +25,38 @@ pub(crate) struct OutputFile {
     buffered: Arc<AtomicUsize>,
     failure: Arc<OnceLock<Failure>>,
     pub(super) is_on_fs3: bool,
+    /// The job has named the file, so it cannot succeed without it.
+    pub(super) is_required: bool,
+}
+
+/// The file that keeps the output of a job without `--output`. It is in the user's home directory if the job's working
+/// directory does not allow it.
+pub(super) struct DefaultFile {
+    pub(super) name: String,
+    directory: PathBuf,
+    user: Option<Credentials>,
+}
+
+impl DefaultFile {
+    pub(super) fn new(prepare: &Prepare, user: Option<Credentials>) -> Self {
+        let name = default_output_name(prepare.job, prepare.array.zip(prepare.array_index));
+        Self { name, directory: prepare.working_directory.clone().into(), user }
+    }
+}
+
+/// Opens a file that only its user can read, like the job log. Its name is predictable, so in a shared directory
+/// another user may have put something in its place.
+fn open_private(path: &Path) -> io::Result<File> {
+    if path.is_relative() {
+        return Err(io::Error::other("the job has no working directory"));
+    }
+    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK | libc::O_NOCTTY;
+    let file = File::options().create(true).append(true).mode(0o600).custom_flags(flags).open(path)?;
+    let found = file.metadata()?;
+    if !found.is_file() || found.uid() != geteuid().as_raw() {
+        return Err(io::Error::other("it is not a regular file of the job's user"));
+    }
+    Ok(file)
 }
 
 /// The error that has ended the writing.
@@ -33,23 +68,56 @@ struct Failure {
 
 impl OutputFile {
     /// `file` is open at `path`. The user's quota applies to the writes.
-    pub(crate) fn new(mut file: File, path: PathBuf, user: Option<Credentials>) -> io::Result<Self> {
+    pub(crate) fn new(file: File, path: PathBuf, user: Option<Credentials>) -> io::Result<Self> {
+        Self::start(user, move || (path, Ok(file)))
+    }
+
+    /// The job's default output file. It is created at the first write, so that a silent job leaves nothing behind.
+    pub(super) fn default_of(job: DefaultFile) -> io::Result<Self> {
+        let DefaultFile { name, directory, user } = job;
+        Self::start(user, move || {
+            let path = directory.join(&name);
+            let opened = open_private(&path);
+            let fallback =
+                opened.is_err().then(|| sys::home_of(geteuid().as_raw())).flatten().and_then(|home| {
+                    let path = Path::new(&home).join(&name);
+                    open_private(&path).ok().map(|file| (path, Ok(file)))
+                });
+            fallback.unwrap_or((path, opened))
+        })
+    }
+
+    fn start(
+        user: Option<Credentials>,
+        open: impl FnOnce() -> (PathBuf, io::Result<File>) + Send + 'static,
+    ) -> io::Result<Self> {
         let (bytes, inbox) = mpsc::channel::<Vec<u8>>();
         let (started, answer) = mpsc::channel();
         let buffered = Arc::new(AtomicUsize::new(0));
         let failure = Arc::new(OnceLock::new());
-        let output = Self { bytes, buffered: buffered.clone(), failure: failure.clone(), is_on_fs3: false };
+        let output = Self {
+            bytes,
+            buffered: buffered.clone(),
+            failure: failure.clone(),
+            is_on_fs3: false,
+            is_required: false,
+        };
         std::thread::Builder::new().spawn(move || {
             let _ = started.send(user.map_or(Ok(()), |user| sys::become_user_here(&user)));
+            let target = LazyCell::new(open);
             for bytes in inbox {
-                if failure.get().is_none()
-                    && let Err(e) = file.write_all(&bytes)
-                {
+                let (path, file) = &*target;
+                let fail = |e: &io::Error| {
                     let message = format!(
                         "cannot write to {}: {e}; the remaining output is in the job log",
                         path.display()
                     );
                     failure.get_or_init(|| Failure { message, kind: e.kind(), is_reported: false.into() });
+                };
+                match file.as_ref() {
+                    _ if failure.get().is_some() => {}
+                    Ok(mut file) => file.write_all(&bytes).unwrap_or_else(|e| fail(&e)),
+                    Err(e) => fail(e),
                 }
                 buffered.fetch_sub(bytes.len(), Ordering::Release);
             }
@@ -64,6 +132,9 @@ impl OutputFile {
     }
 
     pub(crate) fn write(&self, bytes: &[u8]) {
+        if bytes.is_empty() {
+            return;
+        }
         self.buffered.fetch_add(bytes.len(), Ordering::Release);
         // Fails only if the writer thread has exited, and then nothing can be written.
         let _ = self.bytes.send(bytes.to_vec());
@@ -75,10 +146,12 @@ impl OutputFile {
         (!failure.is_reported.swap(true, Ordering::Relaxed)).then(|| failure.message.clone())
     }
 
-    /// The write error, and whether it is the cluster's fault.
+    /// The write error that fails the job, and whether it is the cluster's fault. A FIFO's reader is free to leave.
     pub(super) fn error(&self) -> Option<(String, bool)> {
         let Failure { message, kind, .. } = self.failure.get()?;
-        Some((message.clone(), !matches!(kind, io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge)))
+        let is_users = matches!(kind, io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge);
+        (self.is_required && *kind != io::ErrorKind::BrokenPipe)
+            .then(|| (message.clone(), self.is_on_fs3 && !is_users))
     }
 
     /// Waits until all output is written. Returns false if the deadline comes first.
@@ -130,6 +203,19 @@ mod tests {
         }
         let alone = Prepare { job: 4, ..Prepare::default() };
         assert_eq!(file_name("%A_%a", &alone, ""), PathBuf::from("4_0"));
+    }
+
+    #[test]
+    fn the_default_file_is_private_and_is_never_a_link_or_another_users() {
+        let dir = tempfile::tempdir().unwrap();
+        let (own, link) = (dir.path().join("ff-1.out"), dir.path().join("ff-2.out"));
+        assert_eq!(open_private(&own).unwrap().metadata().unwrap().mode() & 0o777, 0o600);
+        std::os::unix::fs::symlink(&own, &link).unwrap();
+        assert!(open_private(&link).is_err());
+        if std::os::unix::fs::chown(&own, Some(geteuid().as_raw() + 1), None).is_err() {
+            return firefly_types::testing::skip("only root can create a file of another user");
+        }
+        assert!(open_private(&own).is_err());
     }
 
     #[test]

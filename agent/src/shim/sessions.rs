@@ -9,10 +9,10 @@ use crate::container::{Bases, Namespace, Pending, PinNamespace};
 use crate::files::{self, Prepare};
 use crate::observe::delivery;
 use crate::sys::{self, Process};
-use scheduler_job::nccl;
 use scheduler_job::program::program;
 use scheduler_job::steps::session_client::{Entry, SESSION, SOCKET, acceptance, refusal, with_socket_path};
 use scheduler_job::variables::VISIBLE_DEVICES;
+use scheduler_job::{OutputMode, nccl};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -32,6 +32,7 @@ struct Client {
     stream: UnixStream,
     connected: Instant,
     line: Vec<u8>,
+    has_closed: bool,
     /// The entry, and the helper that builds its container.
     building: Option<(Entry, Pending)>,
 }
@@ -50,6 +51,8 @@ pub(super) struct Sessions {
     pub(super) bases: Bases,
     /// The namespace with the rank's pinned snapshots.
     pub(super) pinned: Option<PinNamespace>,
+    /// A new client that wants the rank's output, and the number of frames that it already has.
+    pub(super) reader: Option<(UnixStream, u64)>,
 }
 
 impl Sessions {
@@ -88,21 +91,44 @@ impl Sessions {
         std::mem::take(&mut self.has_started_one) || !self.started.is_empty()
     }
 
-    /// Accepts clients, and starts the sessions that are ready. Never blocks on a client.
+    /// Accepts clients, and starts the sessions that are ready. Never blocks on a client. `env` is that of the rank's
+    /// command. While no command runs, only a client that wants the output is served.
     pub(super) fn serve(
         &mut self,
         prepare: &Prepare,
-        env: &BTreeMap<String, String>,
+        env: Option<&BTreeMap<String, String>>,
         own: Option<&Namespace>,
     ) {
         while self.waiting.len() < MAX_WAITING
             && let Some(Ok((stream, _))) = self.listener.as_ref().map(UnixListener::accept)
             && stream.set_nonblocking(true).is_ok()
         {
-            self.waiting.push(Client { stream, connected: Instant::now(), line: Vec::new(), building: None });
+            self.waiting.push(Client {
+                stream,
+                connected: Instant::now(),
+                line: Vec::new(),
+                has_closed: false,
+                building: None,
+            });
         }
         for mut client in std::mem::take(&mut self.waiting) {
-            match self.advance(&mut client, prepare, env, own) {
+            let entry = if client.building.is_none() { client.read_entry() } else { Ok(None) };
+            let advanced = match (entry, env) {
+                (Ok(Some(Entry { output: Some(position), .. })), _) => {
+                    if position.epoch == prepare.epoch && prepare.output_mode == Some(OutputMode::Attached) {
+                        self.reader = Some((client.stream, position.frames));
+                        continue;
+                    }
+                    Err("no command can attach to the output of this attempt".into())
+                }
+                (Ok(entry), Some(env)) => self.advance(&mut client, entry, prepare, env, own),
+                (Ok(_), None) if client.has_closed || client.building.is_some() => {
+                    Err("the rank is not running".into())
+                }
+                (Ok(_), None) => Ok(None),
+                (Err(cause), _) => Err(cause),
+            };
+            match advanced {
                 Ok(None) => self.waiting.push(client),
                 Ok(Some(process)) => {
                     self.started.retain(|process| sys::exists(*process));
@@ -119,6 +145,7 @@ impl Sessions {
     fn advance(
         &mut self,
         client: &mut Client,
+        entry: Option<Entry>,
         prepare: &Prepare,
         env: &BTreeMap<String, String>,
         own: Option<&Namespace>,
@@ -157,7 +184,7 @@ impl Sessions {
             )
             .map(Some);
         }
-        let Some(mut entry) = client.read_entry()? else { return Ok(None) };
+        let Some(mut entry) = entry else { return Ok(None) };
         if entry.changes_images {
             prepare.imports.check_allowed().map_err(|cause| failed(&entry, &cause))?;
             entry.container = None;
@@ -212,6 +239,7 @@ impl Client {
         let allowed = MAX_ENTRY_BYTES.saturating_sub(self.line.len() as u64);
         let read = (&self.stream).take(allowed).read_to_end(&mut self.line);
         let may_continue = read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        self.has_closed = !may_continue;
         if !self.line.ends_with(b"\n") && may_continue && self.connected.elapsed() < ENTRY_TIMEOUT {
             return Ok(None);
         }

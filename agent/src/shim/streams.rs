@@ -1,11 +1,14 @@
-//! The way of a rank's output: from its pipes or terminal to the job's log and output files.
+//! The way of a rank's output: from its pipes or terminal to the job's log, its output files and the attached command.
 
+use super::attachment::Attachment;
 use super::output::{Pipe, now_lines};
-use super::output_file::OutputFile;
+use super::output_file::{DefaultFile, OutputFile};
+use super::poll_for;
 use crate::files::Prepare;
 use crate::spool::Writer;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use scheduler_job::Masker;
+use crate::sys::Credentials;
+use rustix::event::{PollFd, PollFlags};
+use scheduler_job::{DETACHED_NOTICE, Masker, OutputMode};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -14,7 +17,11 @@ use std::time::{Duration, Instant};
 
 /// The wait for the end of the pipes, once the rank and its descendants have been killed.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-const DRAIN_POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
+const DRAIN_POLL_TIMEOUT: Duration = Duration::from_millis(50);
+/// While a command is attached, the log gets at most this much standard output, and more with each second. Bulk data
+/// would only slow the scheduler down, and displace the rest of the log.
+const LOG_BURST_BYTES: u64 = 8 << 20;
+const LOG_BYTES_PER_SECOND: u64 = 256 << 10;
 
 /// Where the rank writes.
 pub(crate) enum Output {
@@ -30,12 +37,69 @@ pub(super) struct Streams {
     files: [Option<OutputFile>; 2],
     /// Each stream and each message starts with a copy of it.
     masker: Masker,
+    pub(super) attachment: Option<Attachment>,
+    /// `None` if the job has none, or once it is in use.
+    default_file: Option<DefaultFile>,
+    started: Instant,
 }
 
 impl Streams {
     pub(super) fn new(rank_dir: &Path, prepare: &Prepare) -> Self {
         let log = Writer::new(rank_dir).shared_by(prepare.local_world_size);
-        Self { log, pipes: [None, None], files: [None, None], masker: Masker::for_text(&BTreeMap::new()) }
+        Self {
+            log,
+            pipes: [None, None],
+            files: [None, None],
+            masker: Masker::for_text(&BTreeMap::new()),
+            attachment: (prepare.output_mode == Some(OutputMode::Attached)).then(Attachment::new),
+            default_file: None,
+            started: Instant::now(),
+        }
+    }
+
+    /// Call it before the working directory is replaced by a code snapshot.
+    pub(super) fn set_default_file(&mut self, prepare: &Prepare, user: Option<Credentials>) {
+        let is_needed = prepare.output_mode.is_some() && prepare.output.is_empty();
+        self.default_file = is_needed.then(|| DefaultFile::new(prepare, user));
+    }
+
+    /// Gives the default file `earlier` output, and from now on the streams that have no file.
+    fn use_default_file(&mut self, earlier: &[u8]) {
+        match self.default_file.take().map(OutputFile::default_of) {
+            Some(Ok(file)) => {
+                file.write(earlier);
+                for (slot, pipe) in self.files.iter_mut().zip(&mut self.pipes) {
+                    let file = slot.get_or_insert_with(|| file.clone());
+                    pipe.iter_mut().for_each(|pipe| pipe.copy = Some(file.clone()));
+                }
+            }
+            Some(Err(error)) => {
+                self.log(&format!("ff: warning: cannot write the job's output file: {error}"))
+            }
+            None => {}
+        }
+    }
+
+    /// Lets the rank continue without the attached command. A file gets the output that the command lacks.
+    pub(super) fn detach(&mut self) {
+        let without_file = [0, 1].map(|stream| self.files[stream].is_none());
+        let Some(missing) = self.attachment.as_mut().and_then(|attachment| attachment.detach(without_file))
+        else {
+            return;
+        };
+        let name = self.default_file.as_ref().map_or("the job's output file", |file| &file.name);
+        self.log.append(&now_lines(&format!("{DETACHED_NOTICE}; the rest of its output is in {name}"), true));
+        self.use_default_file(&missing);
+    }
+
+    /// Tells the attached command that no output follows.
+    pub(super) fn end_attachment(&mut self) {
+        self.pipes = [None, None];
+        self.attachment.iter_mut().for_each(Attachment::end);
+    }
+
+    pub(super) fn awaits_reader(&self) -> bool {
+        self.attachment.as_ref().is_some_and(Attachment::is_pending)
     }
 
     /// Makes `file` the file of standard output, of standard error, or of both.
@@ -53,13 +117,19 @@ impl Streams {
         env: &BTreeMap<String, String>,
     ) -> io::Result<()> {
         self.masker = Masker::for_text(env);
+        match &mut self.attachment {
+            Some(attachment) => attachment.mask(env, prepare.slurm && !prepare.batch),
+            None => self.use_default_file(&[]),
+        }
         let [out, err] = self.files.clone();
+        let is_shared = prepare.world_size > 1 && !prepare.batch;
         self.pipes = match output {
             Output::Pipes(stdout, stderr) => {
                 let is_single_srun = prepare.slurm && !prepare.batch && prepare.world_size == 1;
                 let stderr =
                     stderr.map(|stderr| Pipe::new(stderr, true, err, self.masker.clone())).transpose()?;
-                [Some(Pipe::new(stdout, false, out, self.masker.clone())?.exact(is_single_srun)), stderr]
+                let stdout = Pipe::new(stdout, false, out, self.masker.clone())?.exact(is_single_srun);
+                [Some(stdout.shared(is_shared)), stderr.map(|stderr| stderr.shared(is_shared))]
             }
             Output::Terminal(ours) => [Some(Pipe::terminal(ours, out, self.masker.clone())?), None],
         };
@@ -67,8 +137,10 @@ impl Streams {
     }
 
     pub(super) fn descriptors(&self) -> impl Iterator<Item = PollFd<'_>> {
-        let ready = self.pipes.iter().flatten().filter(|pipe| pipe.is_ready());
-        ready.map(|pipe| PollFd::new(pipe.file(), PollFlags::IN))
+        let is_ready = self.attachment.as_ref().is_none_or(Attachment::is_ready);
+        let ready = self.pipes.iter().flatten().filter(move |pipe| is_ready && pipe.is_ready());
+        let attachment = self.attachment.as_ref().and_then(Attachment::descriptor);
+        ready.map(|pipe| PollFd::new(pipe.file(), PollFlags::IN)).chain(attachment)
     }
 
     pub(super) fn log_end(&self) -> u64 {
@@ -79,9 +151,11 @@ impl Streams {
         self.masker.clone().mask(message)
     }
 
-    /// Adds a message of Firefly's to the job's log.
+    /// Adds a message of Firefly's to the job's log, and sends it to the attached command.
     pub(super) fn log(&mut self, message: &str) {
-        self.log.append(&now_lines(&self.mask(message), true));
+        let message = self.mask(message);
+        self.log.append(&now_lines(&message, true));
+        self.attachment.iter_mut().for_each(|attachment| attachment.push_message(&message));
     }
 
     /// Adds a message to the job's error file, if it has one.
@@ -95,12 +169,20 @@ impl Streams {
         self.write_to_error_file(message);
     }
 
-    /// Moves output to the log.
+    /// Moves output to its destinations.
     pub(super) fn pump(&mut self) {
-        let mut lines = Vec::new();
-        for slot in &mut self.pipes {
-            slot.take_if(|pipe| !pipe.read(&mut lines));
+        if let (Some(attachment), Some(stdout)) = (&self.attachment, &mut self.pipes[0]) {
+            let allowed = LOG_BURST_BYTES + LOG_BYTES_PER_SECOND * self.started.elapsed().as_secs();
+            stdout.skips_log = attachment.is_connected() && self.log.end() > allowed;
         }
+        let mut lines = Vec::new();
+        // Decided once for both pipes, because standard output alone could keep the attachment full.
+        if self.attachment.as_ref().is_none_or(Attachment::is_ready) {
+            for slot in &mut self.pipes {
+                slot.take_if(|pipe| !pipe.read(&mut lines, self.attachment.as_mut()));
+            }
+        }
+        self.attachment.iter_mut().for_each(Attachment::exchange);
         self.log.append(&lines);
         self.log_file_errors();
     }
@@ -108,10 +190,11 @@ impl Streams {
     /// Takes what is left in the pipes after the rank's end. The files get until `deadline` to accept it.
     pub(super) fn drain(&mut self, deadline: Instant) {
         self.flush_files(deadline);
+        self.attachment.iter_mut().for_each(|attachment| attachment.is_draining = true);
         let until = Instant::now() + DRAIN_TIMEOUT;
         self.pump();
         while self.pipes.iter().any(Option::is_some) && Instant::now() < until {
-            let _ = poll(&mut self.descriptors().collect::<Vec<_>>(), Some(&DRAIN_POLL_TIMEOUT));
+            let _ = poll_for(self.descriptors().collect(), DRAIN_POLL_TIMEOUT);
             self.pump();
         }
         let mut lines = Vec::new();
@@ -129,9 +212,10 @@ impl Streams {
         self.files.iter().flatten().all(|file| !file.is_on_fs3 || file.flush(Instant::now()))
     }
 
-    /// As [`OutputFile::error`], for the files on fs3.
-    pub(super) fn error_on_fs3(&self) -> Option<(String, bool)> {
-        self.files.iter().flatten().filter(|file| file.is_on_fs3).find_map(OutputFile::error)
+    /// As [`OutputFile::error`], once the files have all output or `deadline` has passed.
+    pub(super) fn file_error(&self, deadline: Instant) -> Option<(String, bool)> {
+        self.flush_files(deadline);
+        self.files.iter().flatten().find_map(OutputFile::error)
     }
 
     /// Waits until the files have all output, at most until `deadline`.

@@ -21,7 +21,7 @@ use firefly_context::{Authenticated, Context, Global, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{GetJobRequest, Job, LogsRequest, PolicyRequest, UpdateJobRequest, WhyReply};
 use firefly_types::{JobId, NodeId, Span};
-use scheduler_client::{Nodes, Printer, SpecArgs, label, state_word, submit, to_json, why};
+use scheduler_client::{Nodes, Printer, SpecArgs, label, state_word, to_json, why};
 pub use show::duration;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -267,8 +267,7 @@ pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
         JobCommand::Submit { spec, .. } => {
             let wanted = submitted.context("the job to submit has no specification")?;
             let spec = wanted.into_spec(&spec, &context).await?;
-            let id = submit(&context, spec).await?;
-            run::announce(&context, id, global.json)
+            run::submit_detached(&context, spec, global.json).await
         }
         JobCommand::Ls { all, user } => show::list(&mut scheduler, all, user, global.json).await,
         JobCommand::Status { job } => {
@@ -324,8 +323,9 @@ pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
             }
             // The earlier snapshot is that of another directory.
             spec.snapshot |= spec.workdir.is_some() && !spec.no_snapshot && !original.snapshot.is_empty();
-            let id = scheduler_client::resubmit(&context, spec.over(original)?).await?;
-            run::announce(&context, id, global.json)
+            let spec = scheduler_client::OutputMode::File.apply(spec.over(original)?);
+            let id = scheduler_client::resubmit(&context, spec).await?;
+            run::announce(id, global.json)
         }
         JobCommand::Policy { reload, .. } => policy(&mut scheduler, reload, global.json).await,
         JobCommand::Describe { job } => {
@@ -410,9 +410,9 @@ async fn logs(
     if request.rank.is_some_and(|r| r >= ranks) {
         bail!("invalid --rank: {id} has ranks 0 to {}", ranks.saturating_sub(1));
     }
-    let mut printer = Printer::new(json, ranks > 1 && !spec.batch && request.rank.is_none());
+    let printer = Printer::new(json, ranks > 1 && !spec.batch && request.rank.is_none());
     tokio::select! {
-        result = scheduler_client::follow(context, request, &mut printer) => result,
+        result = scheduler_client::follow(context, request, &printer) => result,
         // Following is all that ends.
         _ = tokio::signal::ctrl_c() => Ok(()),
     }

@@ -5,8 +5,7 @@ mod file;
 use anyhow::Result;
 use firefly_context::{Context, Global};
 use firefly_proto::scheduler::JobSpec;
-use firefly_types::JobId;
-use scheduler_client::{FollowOptions, NEW_SNAPSHOT, Nodes, SpecArgs, submit, submit_and_follow};
+use scheduler_client::{FollowOptions, NEW_SNAPSHOT, Nodes, OutputMode, SpecArgs, submit, submit_and_follow};
 use scheduler_compat::hai::HaiJob;
 use scheduler_compat::slurm::BatchScript;
 use std::io::IsTerminal;
@@ -24,7 +23,7 @@ use std::process::ExitCode;
 ///
 /// Output is shown as it arrives, prefixed with the rank. Input piped into `ff run` goes to rank 0's standard input; in
 /// a loop that reads a list, add `< /dev/null`. Ctrl-C detaches from the job without stopping it, and prints the
-/// commands to follow or stop it.
+/// commands to follow or stop it. The output of a detached job is kept in a file: see --output.
 ///
 /// If the job has not started after two seconds, the reason is shown, as by `ff job why`.
 ///
@@ -59,8 +58,7 @@ pub async fn run(args: RunArgs, global: &Global) -> Result<ExitCode> {
     let context = global.open()?;
     let spec = wanted.into_spec(&args.spec, &context).await?;
     if args.detach {
-        let id = submit(&context, spec).await?;
-        announce(&context, id, global.json)?;
+        submit_detached(&context, spec, global.json).await?;
         return Ok(ExitCode::SUCCESS);
     }
     let prefix = !spec.batch && Nodes::of(&spec).max().saturating_mul(spec.ranks_per_node) > 1;
@@ -120,9 +118,13 @@ impl Wanted {
     }
 }
 
-/// Prints the id of a job that runs on without us.
-pub fn announce(context: &Context, id: JobId, json: bool) -> Result<()> {
-    let _ = context;
+/// Submits a job whose output is kept in a file, and prints its ID.
+pub async fn submit_detached(context: &Context, spec: JobSpec, json: bool) -> Result<()> {
+    announce(submit(context, OutputMode::File.apply(spec)).await?, json)
+}
+
+/// Prints the ID of a detached job.
+pub fn announce(id: firefly_types::JobId, json: bool) -> Result<()> {
     if json {
         println!("{}", serde_json::json!({ "job": id.to_string(), "job_id": id.0 }));
     } else {

@@ -1,23 +1,40 @@
 //! Job log streaming that survives scheduler outages.
 
 use crate::status::is_final;
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use firefly_console::out::Out;
 use firefly_context::{Context, sentence};
 use firefly_proto::scheduler::{GetJobRequest, LogChunk, LogsRequest};
 use firefly_types::{Backoff, ErrorKind};
 use scheduler_job::TaskLayout;
 use std::collections::HashMap;
-use std::io::{IsTerminal, Write};
+use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
+/// The receiver of a job's log.
+pub(crate) trait Sink {
+    async fn accept(&mut self, chunk: LogChunk) -> Result<()>;
+}
+
+impl Sink for &Printer {
+    async fn accept(&mut self, chunk: LogChunk) -> Result<()> {
+        self.print(&chunk);
+        Ok(())
+    }
+}
+
 /// Prints a job's log. When following, reconnects after a scheduler outage.
-pub async fn follow(context: &Context, request: LogsRequest, printer: &mut Printer) -> Result<()> {
+pub async fn follow(context: &Context, request: LogsRequest, printer: &Printer) -> Result<()> {
+    follow_into(context, request, printer).await
+}
+
+pub(crate) async fn follow_into(context: &Context, request: LogsRequest, mut sink: impl Sink) -> Result<()> {
     let mut seen = Seen::new();
     let mut outage: Option<Instant> = None;
     let mut tries = 0;
     loop {
-        let result = follow_once(context, &request, &mut seen, printer).await;
+        let before = seen.clone();
+        let result = follow_once(context, &request, &mut seen, &mut sink).await;
         let Err((error, is_outage)) = result else { return Ok(()) };
         if !(request.follow && is_outage) {
             return Err(error);
@@ -30,7 +47,7 @@ pub async fn follow(context: &Context, request: LogsRequest, printer: &mut Print
             );
             Instant::now()
         });
-        if printer.progress() {
+        if seen != before {
             tries = 0;
             outage = Some(Instant::now());
         }
@@ -52,7 +69,7 @@ async fn follow_once(
     context: &Context,
     request: &LogsRequest,
     seen: &mut Seen,
-    printer: &mut Printer,
+    sink: &mut impl Sink,
 ) -> std::result::Result<(), (anyhow::Error, bool)> {
     let retryable = |status: &tonic::Status| {
         let kind = firefly_proto::status::from_status(status).kind;
@@ -72,7 +89,7 @@ async fn follow_once(
                     continue;
                 }
                 *seen.entry(chunk.array_index).or_default() += 1;
-                printer.print(&chunk);
+                sink.accept(chunk).await.map_err(|e| (e, false))?;
             }
             Ok(None) if request.follow => {
                 // The stream also ends when the scheduler stops.
@@ -90,35 +107,75 @@ async fn follow_once(
     }
 }
 
+/// The error that the reader of standard output has gone.
+#[derive(Debug)]
+pub struct ClosedOutput;
+
+impl std::fmt::Display for ClosedOutput {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("standard output was closed")
+    }
+}
+
 /// Prints lines of a job.
 pub struct Printer {
     json: bool,
     prefix: bool,
     colour: bool,
-    has_printed: bool,
     /// Suppresses the scheduler's messages.
     pub(crate) quiet: bool,
     /// Prefixes each line with its task, as `srun --label` does.
     pub(crate) tasks: Option<TaskLayout>,
     /// Omits the job's standard output and standard error.
     pub(crate) omits: [bool; 2],
+    /// A closed standard output ends the command. Otherwise the job's further output is discarded.
+    pub(crate) ends_with_reader: bool,
 }
 
 impl Printer {
     /// With `prefix`, each line starts with its rank.
     pub fn new(json: bool, prefix: bool) -> Self {
         let colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-        Self { json, prefix, colour, has_printed: false, quiet: false, tasks: None, omits: [false; 2] }
+        Self { json, prefix, colour, quiet: false, tasks: None, omits: [false; 2], ends_with_reader: false }
     }
 
-    /// Whether anything was printed since the last call.
-    fn progress(&mut self) -> bool {
-        std::mem::take(&mut self.has_printed)
+    /// Prints a piece of a rank's output, whose `line` holds any number of lines with their newlines.
+    pub(crate) fn write_output(&self, mut output: LogChunk) -> Result<()> {
+        let mut bytes = std::mem::take(&mut output.line);
+        let lines = bytes.split_inclusive(|byte| *byte == b'\n');
+        let lines = lines.map(|line| line.strip_suffix(b"\n").unwrap_or(line));
+        if self.json {
+            lines.for_each(|line| self.print(&LogChunk { line: line.to_vec(), ..output.clone() }));
+            return Ok(());
+        }
+        if self.omits[usize::from(output.is_stderr)] {
+            return Ok(());
+        }
+        if !output.is_raw && (self.prefix || self.tasks.is_some() || output.array_index.is_some()) {
+            let mut prefix = self.render(&output);
+            prefix.pop();
+            let is_terminal =
+                if output.is_stderr { io::stderr().is_terminal() } else { io::stdout().is_terminal() };
+            // On a terminal, a progress bar's carriage returns would erase the prefix.
+            let parts = lines
+                .flat_map(|line| [&prefix[..], if is_terminal { last_state(line) } else { line }, b"\n"]);
+            bytes = parts.collect::<Vec<_>>().concat();
+        }
+        let (name, written) = match output.is_stderr {
+            true => ("error", io::stderr().write_all(&bytes)),
+            false => ("output", io::stdout().write_all(&bytes).and_then(|()| io::stdout().flush())),
+        };
+        match written {
+            Err(e) if e.kind() == io::ErrorKind::BrokenPipe => {
+                anyhow::ensure!(output.is_stderr || !self.ends_with_reader, ClosedOutput);
+                Ok(())
+            }
+            written => written.with_context(|| format!("cannot write to standard {name}")),
+        }
     }
 
     /// Prints one line. The job's stdout goes to stdout; its stderr and the scheduler's messages go to stderr.
-    pub fn print(&mut self, chunk: &LogChunk) {
-        self.has_printed = true;
+    pub fn print(&self, chunk: &LogChunk) {
         if self.json {
             let line = serde_json::json!({
                 "number": chunk.array_index,
@@ -183,6 +240,11 @@ impl Printer {
     }
 }
 
+/// The last of the states that a line draws over each other.
+fn last_state(line: &[u8]) -> &[u8] {
+    line.rsplit(|byte| *byte == b'\r').find(|state| !state.is_empty()).unwrap_or_default()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -193,7 +255,7 @@ mod tests {
             json: false,
             prefix: true,
             colour: false,
-            has_printed: false,
+            ends_with_reader: false,
             quiet: false,
             tasks: None,
             omits: [false; 2],

@@ -1,18 +1,22 @@
-//! Forwarding of `ff run`'s standard input to rank 0 of the job.
+//! Forwarding of the standard input of `ff run` and `srun` to their job.
 
 use anyhow::Result;
 use firefly_context::{Context, sentence};
 use firefly_proto::scheduler::{InputChunk, Terminal};
 use firefly_types::JobId;
-use std::io::IsTerminal;
+use std::io::{self, IsTerminal};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// The limit on input in flight. More is read only after the job has consumed some.
-const MAX_IN_FLIGHT_BYTES: usize = 256 << 10;
+/// With one more chunk, it stays below the scheduler's limit for a message, which may have to repeat all of it.
+const MAX_IN_FLIGHT_BYTES: usize = 512 << 10;
+/// Waiting pieces are joined up to this size, because each chunk costs a round trip to the nodes.
+const CHUNK_BYTES: usize = 384 << 10;
 
 /// Whether standard input should be forwarded: it is a pipe or a file, or the job has a terminal. Otherwise a terminal
 /// is not read, because that would stop a command in the background.
@@ -34,26 +38,59 @@ pub fn terminal() -> Terminal {
 }
 
 /// Input that the job has not acknowledged yet.
-struct Unacknowledged {
-    source: mpsc::Receiver<Vec<u8>>,
+struct Unacknowledged<'a> {
+    source: mpsc::Receiver<io::Result<Vec<u8>>>,
     bytes: Vec<u8>,
     /// The stream offset of `bytes`.
     at: u64,
     ended: bool,
+    has_data: &'a AtomicBool,
 }
 
-/// Forwards standard input. Returns when all of it is acknowledged, or the job has finished.
-pub(crate) async fn forward(context: &Context, job: JobId, pty: bool) {
-    let (pieces, source) = mpsc::channel(4);
-    scheduler_job::read_input(pieces);
-    let mut pending = Unacknowledged { source, bytes: Vec::new(), at: 0, ended: false };
-    // Reconnect after a scheduler outage, as the output stream does.
-    while connect(context, job, pty, &mut pending).await.is_err() {
-        tokio::time::sleep(Duration::from_millis(500)).await;
+impl Unacknowledged<'_> {
+    /// Makes a chunk of `piece` and the pieces that are waiting behind it. `None` is the end of the input.
+    fn chunk(&mut self, piece: Option<io::Result<Vec<u8>>>) -> io::Result<InputChunk> {
+        self.ended = piece.is_none();
+        self.has_data.fetch_or(piece.is_some(), Ordering::Relaxed);
+        let mut data = piece.transpose()?.unwrap_or_default();
+        while data.len() < CHUNK_BYTES
+            && let Ok(piece) = self.source.try_recv()
+        {
+            data.extend_from_slice(&piece?);
+        }
+        let offset = self.at + self.bytes.len() as u64;
+        self.bytes.extend_from_slice(&data);
+        Ok(InputChunk { offset, data, end: self.ended, ..Default::default() })
     }
 }
 
-async fn connect(context: &Context, job: JobId, pty: bool, pending: &mut Unacknowledged) -> Result<()> {
+/// Forwards standard input, and sets `has_data` unless it is empty. Returns when all of it is acknowledged, or the job
+/// has finished. Fails only if it cannot be read.
+pub(crate) async fn forward(
+    context: &Context,
+    job: JobId,
+    pty: bool,
+    has_data: &AtomicBool,
+) -> io::Result<()> {
+    let (pieces, source) = mpsc::channel(16);
+    scheduler_job::read_input(pieces);
+    let mut pending = Unacknowledged { source, bytes: Vec::new(), at: 0, ended: false, has_data };
+    // Reconnect after a scheduler outage, as the output stream does.
+    loop {
+        match connect(context, job, pty, &mut pending).await {
+            Ok(read) => return read,
+            Err(_) => tokio::time::sleep(Duration::from_millis(500)).await,
+        }
+    }
+}
+
+/// The outer error is that of the connection, and the inner one that of standard input.
+async fn connect(
+    context: &Context,
+    job: JobId,
+    pty: bool,
+    pending: &mut Unacknowledged<'_>,
+) -> Result<io::Result<()>> {
     let (chunks, stream) = mpsc::channel(16);
     let mut resized = signal(SignalKind::window_change())?;
     let resend = InputChunk {
@@ -74,14 +111,13 @@ async fn connect(context: &Context, job: JobId, pty: bool, pending: &mut Unackno
                     pending.bytes.drain(..taken.min(pending.bytes.len()));
                     pending.at = pending.at.max(reply.taken);
                 }
-                None => return Ok(()),
+                None => return Ok(Ok(())),
             },
             piece = pending.source.recv(), if !pending.ended && pending.bytes.len() < MAX_IN_FLIGHT_BYTES => {
-                let offset = pending.at + pending.bytes.len() as u64;
-                pending.ended = piece.is_none();
-                let data = piece.unwrap_or_default();
-                pending.bytes.extend_from_slice(&data);
-                chunks.send(InputChunk { offset, data, end: pending.ended, ..Default::default() }).await?;
+                match pending.chunk(piece) {
+                    Ok(chunk) => chunks.send(chunk).await?,
+                    Err(error) => return Ok(Err(error)),
+                }
             }
             _ = resized.recv(), if pty && !pending.ended => {
                 let offset = pending.at + pending.bytes.len() as u64;

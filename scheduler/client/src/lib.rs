@@ -6,6 +6,7 @@
 #[macro_use]
 extern crate firefly_console;
 
+mod attach;
 mod binding;
 mod change;
 mod credentials;
@@ -27,18 +28,16 @@ pub mod web_ui;
 pub use change::{next_change, wait_until};
 pub use environment::{inherit_environment, is_own};
 pub use firefly_types::clock::unix_ms as now_ms;
-pub use follow::{Printer, follow};
+pub use follow::{ClosedOutput, Printer, follow};
 pub use given::Given;
 pub use input::{has_input_to_forward, terminal};
 pub use nodes::Nodes;
 pub use pins::requested_pin;
 pub use relay::{ALLOCATION, RemoteJob, enter};
 pub use scheduler_files::{NEW_SNAPSHOT, image_name};
-pub use scheduler_job::Raw;
+pub use scheduler_job::{OutputMode, Raw};
 pub use signal::{preempt_signal, signal_number};
 pub use spec::{FaultArgs, SpecArgs, plain, priority, priority_name};
 pub use status::{incident_json, is_final, label, ran, state_name, state_word, to_json, why};
-pub use submit::{
-    FollowOptions, check, exit_code, follow_to_end, resubmit, submit, submit_and_follow, with_input,
-};
+pub use submit::{FollowOptions, attached, check, exit_code, follow_to_end, resubmit, submit, submit_and_follow};
 pub use values::{Array, Predecessor};

@@ -70,6 +70,19 @@ async fn forward(
 
 /// Opens a connection to the shim of a running job's rank, for a session. `purpose` goes to the audit log.
 pub async fn enter(context: &Context, job: &str, rank: u32, purpose: &str) -> Result<DuplexStream> {
+    let report =
+        |status: tonic::Status| eprintln!("ff: the connection to the job ended: {}", status.message());
+    enter_with(context, job, rank, purpose, report).await
+}
+
+/// As [`enter`], but `on_error` gets the error that ends the connection.
+pub(crate) async fn enter_with(
+    context: &Context,
+    job: &str,
+    rank: u32,
+    purpose: &str,
+    on_error: fn(tonic::Status),
+) -> Result<DuplexStream> {
     let (requests, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
     requests.send(EnterJobData { job: job.into(), rank, purpose: purpose.into(), data: Vec::new() }).await?;
     // A connection of its own, so that a session that is not read cannot stall others.
@@ -80,9 +93,7 @@ pub async fn enter(context: &Context, job: &str, rank: u32, purpose: &str) -> Re
     tokio::spawn(async move {
         let request = |data| EnterJobData { data, ..EnterJobData::default() };
         let replies = replies.into_inner().map(|reply| reply.map(|reply| reply.data));
-        if let Err(status) = pump(far, requests, request, replies).await {
-            eprintln!("ff: the connection to the job ended: {}", status.message());
-        }
+        pump(far, requests, request, replies).await.unwrap_or_else(on_error);
         drop(scheduler);
     });
     Ok(near)

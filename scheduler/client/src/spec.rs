@@ -195,7 +195,8 @@ pub struct SpecArgs {
     ///
     /// Patterns are as in Slurm: %j job ID, %A array ID, %a array index, %x job name, %u user, %t rank, %n node index
     /// in the job, %N host name. `%4j` pads with zeros. A relative path starts at the job's working directory. The file
-    /// is truncated when the job first starts, and restarts append to it.
+    /// is truncated when the job first starts, and restarts append to it. Without this option, a detached job
+    /// writes ff-ID.out in its working directory, or else in your home directory. Only you can read that file.
     #[arg(short = 'o', long, value_name = "FILE")]
     pub output: Option<String> => optional(output),
 

@@ -1,10 +1,11 @@
 //! Job submission, and waiting for a submitted job in the foreground.
 
+use crate::attach::JobOutput;
 use crate::credentials::is_credential;
-use crate::follow::{Printer, follow};
-use crate::input;
+use crate::follow::{Printer, follow_into};
 use crate::status::{state_word, to_json, why};
-use anyhow::Result;
+use crate::{Nodes, input};
+use anyhow::{Context as _, Result, bail};
 use firefly_context::{Context, STATE_VARIABLE, Usage, sentence};
 use firefly_proto::scheduler::{
     GetJobRequest, Job, JobSpec, JobState, LogsRequest, SubmitReply, SubmitRequest,
@@ -12,13 +13,17 @@ use firefly_proto::scheduler::{
 use firefly_types::text::visible;
 use firefly_types::{Backoff, ErrorKind, JobId, NodeId};
 use scheduler_files::{NEW_SNAPSHOT, Snapshot};
-use scheduler_job::TaskLayout;
 use scheduler_job::variables::SECRET_NAMES;
+use scheduler_job::{OutputMode, TaskLayout, default_output_name};
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The exit code after Ctrl-C, as in shells. The job continues.
 const EXIT_DETACHED: u8 = 130;
+
+/// Each rank of an attached job needs a connection of its own. A larger job is followed through its log.
+const MAX_ATTACHED_RANKS: u32 = 512;
 
 /// A job that is pending for longer gets an explanation.
 const EXPLAIN_DELAY: Duration = Duration::from_secs(2);
@@ -38,27 +43,35 @@ pub struct FollowOptions {
     pub omits: [bool; 2],
     /// Connects rank 0 to this terminal.
     pub pty: bool,
+    /// Fails with [`ClosedOutput`](crate::ClosedOutput) once nobody reads standard output.
+    pub ends_with_reader: bool,
 }
 
-/// Requests the forwarding of this process's standard input, if it has any.
-pub fn with_input(spec: JobSpec, pty: bool) -> JobSpec {
-    JobSpec {
-        input: spec.array == 0 && input::has_input_to_forward(pty),
+fn max_ranks(spec: &JobSpec) -> u32 {
+    Nodes::of(spec).max().saturating_mul(spec.ranks_per_node)
+}
+
+/// Connects a job to this process's output, and to its standard input if it has any.
+pub fn attached(spec: JobSpec, pty: bool) -> JobSpec {
+    let is_array = spec.array > 0 || !spec.array_numbers.is_empty();
+    let can_attach = !is_array && max_ranks(&spec) <= MAX_ATTACHED_RANKS;
+    let spec = JobSpec {
+        input: !is_array && input::has_input_to_forward(pty),
         terminal: pty.then(input::terminal),
         ..spec
-    }
+    };
+    if can_attach { OutputMode::Attached } else { OutputMode::File }.apply(spec)
 }
 
 /// Submits a job and follows it to its end. Ctrl-C leaves the job running.
 pub async fn submit_and_follow(context: &Context, spec: JobSpec, options: FollowOptions) -> Result<ExitCode> {
-    let spec = with_input(spec, options.pty);
-    let has_input = spec.input;
-    let id = submit(context, spec).await?;
+    let spec = attached(spec, options.pty);
+    let id = submit(context, spec.clone()).await?;
     if !options.json && !options.quiet {
         eprintln!("ff: {id} submitted");
     }
     tokio::select! {
-        result = follow_to_end(context, id, has_input, options) => result.map(|job| exit_code(&job)),
+        result = follow_to_end(context, id, &spec, options) => result.map(|job| exit_code(&job)),
         _ = tokio::signal::ctrl_c() => {
             eprintln!("\nff: detached from {id}, which continues. Follow: ff job logs -f {id}   Stop: ff job stop {id}");
             Ok(ExitCode::from(EXIT_DETACHED))
@@ -66,31 +79,39 @@ pub async fn submit_and_follow(context: &Context, spec: JobSpec, options: Follow
     }
 }
 
-/// Prints a job's output and forwards its input until it ends.
+/// Prints a job's output and forwards its input until it ends. Fails if the job has succeeded with only a part of either.
 pub async fn follow_to_end(
     context: &Context,
     id: JobId,
-    has_input: bool,
+    spec: &JobSpec,
     options: FollowOptions,
 ) -> Result<Job> {
-    let FollowOptions { json, quiet, prefix, tasks, omits, pty } = options;
+    let FollowOptions { json, quiet, prefix, tasks, omits, pty, ends_with_reader } = options;
     let mut printer = Printer::new(json, prefix);
-    (printer.quiet, printer.tasks, printer.omits) = (quiet, tasks, omits);
-    let raw = pty.then(scheduler_job::Raw::enter);
+    (printer.quiet, printer.tasks, printer.omits, printer.ends_with_reader) =
+        (quiet, tasks, omits, ends_with_reader);
+    let has_several_writers = max_ranks(spec) > 1 && !spec.batch;
+    let output = JobOutput::new(context, id, printer, json || tasks.is_some() || has_several_writers, pty);
+    let (raw, has_input_data) = (pty.then(scheduler_job::Raw::enter), AtomicBool::new(false));
     let forwarding = async {
-        if has_input {
-            input::forward(context, id, pty).await;
+        if spec.input {
+            input::forward(context, id, pty, &has_input_data).await?;
         }
         std::future::pending().await
     };
     let request = LogsRequest { job: id.to_string(), follow: true, ..Default::default() };
-    tokio::select! {
-        result = follow(context, request, &mut printer) => {
-            result.map_err(|error| error.context(format!("detached from {id}, which continues (`ff job logs -f {id}`)")))?;
-        }
-        () = explain_wait(context, id, pty), if !json => {}
-        () = forwarding => {}
-    }
+    let is_attached = OutputMode::of(spec) == Some(OutputMode::Attached);
+    let printing =
+        async { tokio::try_join!(follow_into(context, request, &output), output.relay(is_attached)) };
+    let result = tokio::select! {
+        result = printing => result.map(drop),
+        () = explain_wait(context, id, pty), if !json => Ok(()),
+        result = forwarding => result,
+    };
+    result.with_context(|| match ends_with_reader {
+        true => format!("cannot follow {id}"),
+        false => format!("detached from {id}, which continues (`ff job logs -f {id}`)"),
+    })?;
     drop(raw);
     let job = context.scheduler().await?.get_job(GetJobRequest { job: id.to_string() }).await;
     let job = job.map_err(|s| sentence(&s))?.into_inner();
@@ -99,6 +120,29 @@ pub async fn follow_to_end(
     } else if job.state() != JobState::Succeeded && (quiet || !job.parts.is_empty()) {
         // For a single job, the log has already shown the reason.
         eprintln!("ff: {id} {}: {}", state_word(&job), visible(&job.reason));
+    }
+    if job.state() != JobState::Succeeded {
+        return Ok(job);
+    }
+    if omits != [true; 2] && output.is_incomplete(&job) {
+        let file = match (spec.output.as_str(), job.parts.is_empty()) {
+            ("", true) => default_output_name(id.0, None),
+            ("", false) => format!("ff-{}_INDEX.out", id.0),
+            (pattern, _) => pattern.to_owned(),
+        };
+        bail!("{id} succeeded, but this command did not receive all of its output; the rest is in {file}");
+    }
+    if !pty && has_input_data.load(Ordering::Relaxed) {
+        if output.was_input_cut.load(Ordering::Relaxed) {
+            bail!(
+                "{id} got only a part of its input, because the connection to the scheduler broke; run it again"
+            );
+        }
+        if job.attempts.iter().filter(|attempt| attempt.running_unix_ms > 0).count() > 1 {
+            bail!(
+                "{id} restarted without its input, which cannot be read twice; let the job read a file instead"
+            );
+        }
     }
     Ok(job)
 }

@@ -57,6 +57,8 @@ impl Worktree {
                     "-z",
                     "--others",
                     "--exclude-standard",
+                    // The default output files of earlier jobs would soon exceed the size limit.
+                    "--exclude=ff-[0-9]*.out",
                 ]);
                 let names = output(git.args(options)).await?;
                 let names = names.split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != b"./");

@@ -4,10 +4,12 @@
 //! job steps and sessions. Both sides may run different releases, so everything that is sent or stored stays compatible.
 
 mod bind_mount;
+mod lines;
 mod masking;
 mod mounts;
 pub mod nccl;
 pub mod network_defaults;
+mod output_mode;
 mod output_names;
 pub mod program;
 mod script;
@@ -20,8 +22,10 @@ mod tree;
 pub mod variables;
 
 pub use bind_mount::Mount;
+pub use lines::LineBuffer;
 pub use masking::Masker;
 pub use mounts::{locate_on_mount, mount_points, trusted_mounts};
+pub use output_mode::{DETACHED_NOTICE, INPUT_CUT_NOTICE, OutputMode, default_output_name, is_gap_notice};
 pub use output_names::{OutputNames, OutputSource};
 pub use script::BatchCommand;
 pub use tasks::TaskLayout;

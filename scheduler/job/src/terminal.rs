@@ -1,18 +1,28 @@
 //! The terminal and standard input of this process.
 
-use std::io::{self, Read};
+use std::io::{self, IsTerminal, Read};
+use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Sends standard input to `pieces`, until either ends.
-pub fn read_input(pieces: mpsc::Sender<Vec<u8>>) {
+/// The wait before another read of a descriptor that some other process has made non-blocking.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
+
+/// Sends standard input to `pieces`, until either ends. An error is the last piece, so that it cannot pass for the end.
+pub fn read_input(pieces: mpsc::Sender<io::Result<Vec<u8>>>) {
     // A blocking read cannot be cancelled, so it runs on a detached thread.
     std::thread::spawn(move || {
-        let mut buffer = [0; 32 << 10];
+        let (mut buffer, is_terminal) = (vec![0; 64 << 10], io::stdin().is_terminal());
         loop {
             match io::stdin().read(&mut buffer) {
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(RETRY_DELAY),
+                Err(e) if !is_terminal => {
+                    let error = io::Error::new(e.kind(), format!("cannot read standard input: {e}"));
+                    return drop(pieces.blocking_send(Err(error)));
+                }
+                // A terminal reports a hangup as an error.
                 Ok(0) | Err(_) => return,
-                Ok(n) if pieces.blocking_send(buffer[..n].to_vec()).is_err() => return,
+                Ok(n) if pieces.blocking_send(Ok(buffer[..n].to_vec())).is_err() => return,
                 Ok(_) => {}
             }
         }

@@ -624,7 +624,7 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
                 array_index: job.array.map(|(_, index)| index),
                 array_job_id: job.array.map(|(first, _)| first.0),
                 // What one attempt has read, no other can.
-                input: job.spec.input && rank == 0 && job.attempts.iter().all(|a| a.running_unix_ms == 0),
+                input: reads_input(&job.spec, rank) && job.attempts.iter().all(|a| a.running_unix_ms == 0),
                 // Who has whole nodes asks for the least that they must have.
                 part: (!job.spec.whole()).then_some(wire::Part {
                     cores: job.spec.cores_per_node,
@@ -671,6 +671,11 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
         }
     };
     Some(wire::AgentOrder { order: Some(order) })
+}
+
+/// Whether a rank reads the job's input. As in Slurm, `srun` copies it to every task.
+pub(crate) fn reads_input(spec: &JobSpec, rank: u32) -> bool {
+    spec.input && (rank == 0 || (spec.slurm && !spec.batch && spec.terminal.is_none()))
 }
 
 /// Host names of the nodes of a job, in the order of ranks.

@@ -628,7 +628,8 @@ impl Scheduler for Service {
         let (flow, stream) = mpsc::channel(16);
         let caller = Caller::of(&request)?;
         let (actor, inputs) = (self.actor.clone(), self.inputs.clone());
-        let feed = Feed { actor, inputs, caller: caller.clone(), flow: flow.clone() };
+        let feed =
+            Feed { actor, inputs, logs: self.logs.clone(), caller: caller.clone(), flow: flow.clone() };
         let (stop, gate) = (self.stop.clone(), self.gate.clone());
         tokio::spawn(async move {
             tokio::select! {

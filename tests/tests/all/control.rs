@@ -22,7 +22,7 @@ fn await_replication(cluster: &Cluster, role: &str) {
 }
 
 /// The process name of a role's leader.
-fn leader(cluster: &Cluster, role: &str) -> String {
+pub(crate) fn leader(cluster: &Cluster, role: &str) -> String {
     let members = members(cluster, role);
     match members.iter().find(|m| m["state"] == "leads").unwrap()["id"].as_u64().unwrap() {
         1 => role.to_owned(),

@@ -232,9 +232,20 @@ fn the_output_file_is_complete_and_written_as_the_jobs_user() {
     let filler = "x".repeat(100);
     let count = "i=0; while [ $i -lt 20000 ]; do
         if [ $((i % 7)) = 0 ]; then echo $0 line $i >&2; else echo $0 line $i; fi; i=$((i+1)); done";
-    let run =
-        ["run", "-w", out_dir.to_str().unwrap(), "--name", "many", "-o", "%x-%A_%2a.out", "--array", "3-3"];
+    let run = [
+        "run",
+        "-d",
+        "-w",
+        out_dir.to_str().unwrap(),
+        "--name",
+        "many",
+        "-o",
+        "%x-%A_%2a.out",
+        "--array",
+        "3-3",
+    ];
     cluster.ff(&[&run[..], &["--", "sh", "-c", count, &filler]].concat()).ok();
+    cluster.ff(&["job", "wait", "many"]).ok();
     let text = std::fs::read_to_string(out_dir.join("many-1_03.out")).unwrap();
     let out_of_order = (0..20_000).zip(text.lines()).find(|(i, line)| *line != format!("{filler} line {i}"));
     assert_eq!((out_of_order, text.lines().count()), (None, 20_000));

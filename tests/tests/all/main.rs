@@ -36,6 +36,7 @@ mod goodput;
 mod image_sources;
 mod images;
 mod job_faults;
+mod job_io;
 mod jobs;
 mod joining;
 mod keys;

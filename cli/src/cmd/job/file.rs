@@ -151,7 +151,11 @@ impl From<JobSpec> for JobFile {
             snapshot: (!spec.snapshot.is_empty()).then_some(OrText::Text(spec.snapshot)),
             pin: spec.pins.into_iter().map(OrText::Plain).collect(),
             container: spec.container,
-            labels: spec.labels.into_iter().collect(),
+            labels: spec
+                .labels
+                .into_iter()
+                .filter(|(name, _)| name != scheduler_client::OutputMode::LABEL)
+                .collect(),
             env: spec.env.into_iter().filter(|(name, _)| name != STATE_VARIABLE).collect(),
         }
     }

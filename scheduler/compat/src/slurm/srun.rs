@@ -11,7 +11,8 @@ use clap::Parser;
 use firefly_context::{Context, Global, Usage};
 use firefly_proto::scheduler::{Job, JobSpec};
 use scheduler_client::{
-    ALLOCATION, FollowOptions, Raw, RemoteJob, follow_to_end, has_input_to_forward, is_own, with_input,
+    ALLOCATION, ClosedOutput, FollowOptions, OutputMode, Raw, RemoteJob, attached, follow_to_end,
+    has_input_to_forward, is_own,
 };
 use scheduler_job::TaskLayout;
 use scheduler_job::steps::{BatchJob, Step, Want, run_with_files, session_client};
@@ -206,8 +207,7 @@ async fn run_step(args: &Srun, job: &BatchJob, is_remote: bool) -> Result<ExitCo
 /// Submits a job and follows it. The job is cancelled if this process ends first.
 async fn run_job(args: Srun, context: &Context) -> Result<ExitCode> {
     let uses_pmix = args.uses_pmix()?;
-    let mut spec =
-        with_input(build_spec(context, &args.options, args.command.clone(), None).await?, args.pty);
+    let mut spec = attached(build_spec(context, &args.options, args.command.clone(), None).await?, args.pty);
     if uses_pmix {
         run_as_step(&mut spec, &args);
     }
@@ -217,13 +217,26 @@ async fn run_job(args: Srun, context: &Context) -> Result<ExitCode> {
     let tasks = (args.label && !uses_pmix)
         .then(|| TaskLayout::new(spec.nodes.max(spec.most_nodes), spec.ranks_per_node, spec.tasks));
     let omits = [!spec.output.is_empty(), !(spec.output.is_empty() && spec.error.is_empty())];
-    let (options, has_input) =
-        (FollowOptions { quiet: true, tasks, omits, pty: args.pty, ..Default::default() }, spec.input);
+    if omits == [true; 2] {
+        spec = OutputMode::File.apply(spec);
+    }
+    let options = FollowOptions {
+        quiet: true,
+        tasks,
+        omits,
+        pty: args.pty,
+        ends_with_reader: true,
+        ..Default::default()
+    };
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let attached = AttachedJob::submit(context, spec).await?;
-    let mut following = std::pin::pin!(follow_to_end(context, attached.id, has_input, options));
+    let attached = AttachedJob::submit(context, spec.clone()).await?;
+    let mut following = std::pin::pin!(follow_to_end(context, attached.id, &spec, options));
     let (reason, code) = tokio::select! {
         job = &mut following => {
+            if job.as_ref().is_err_and(|error| error.is::<ClosedOutput>()) {
+                // The watchdog cancels the job, unless it has ended.
+                return Ok(ExitCode::from(128 + libc::SIGPIPE as u8));
+            }
             let job = job?;
             attached.release();
             return Ok(exit_code(job));

@@ -5,6 +5,7 @@ use super::pmix::{Failure, Servers};
 use super::relay::{TaskEvent, relay};
 use super::wire::{self, Ended, Frame, Granted, Message, Run};
 use super::{JobContext, Want, environment, handshake};
+use crate::lines::LineBuffer;
 use crate::output_names::{OutputNames, OutputSource};
 use crate::terminal::read_input;
 use crate::variables::STEP_ID;
@@ -12,7 +13,7 @@ use firefly_types::ByteSize;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +26,6 @@ use tokio::time::{Instant, sleep_until};
 const MAX_UNREAD_INPUT: u64 = 1 << 20;
 /// Maximum queued output frames. Beyond it the command blocks.
 const MAX_QUEUED_FRAMES: usize = 64;
-/// An unterminated line (a prompt or a progress bar) is shown after this time.
-const PARTIAL_LINE_DELAY: Duration = Duration::from_millis(500);
 /// The shell's exit code for a program killed by SIGPIPE.
 pub(super) const BROKEN_PIPE: i32 = 128 + libc::SIGPIPE;
 
@@ -192,7 +191,8 @@ async fn follow(
     let mut memory = vec![0_u64; count];
     let id = format!("{}.{}", context.own.get("FIREFLY_JOB_ID").map_or("", String::as_str), granted.step);
     let mut timer = step.time_limit.and_then(|limit| Instant::now().checked_add(limit));
-    let mut partial = tokio::time::interval(PARTIAL_LINE_DELAY);
+    let mut partial = tokio::time::interval(LineBuffer::STALE_INTERVAL);
+    partial.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while ended.contains(&false) {
         let end = tokio::select! {
             event = inbox.recv() => {
@@ -252,7 +252,7 @@ async fn follow(
                 None
             }
             more = input.next() => {
-                match more {
+                match more? {
                     Some(bytes) => orders.iter().for_each(|order| drop(order.send(Frame::Input(bytes.clone())))),
                     None => broadcast(Message::InputEnd),
                 }
@@ -400,7 +400,7 @@ impl Signals {
 
 /// Standard input, which is sent to all tasks.
 pub(super) struct Input {
-    source: mpsc::Receiver<Vec<u8>>,
+    source: mpsc::Receiver<io::Result<Vec<u8>>>,
     sent: u64,
     pub(super) read: Vec<u64>,
     open: bool,
@@ -417,15 +417,15 @@ impl Input {
 
     /// The next block, once every task has read enough. Returns `None` once at end of input, and
     /// never completes afterwards.
-    pub(super) async fn next(&mut self) -> Option<Vec<u8>> {
+    pub(super) async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
         let slowest = self.read.iter().min().copied().unwrap_or(0);
         if !self.open || self.sent.saturating_sub(slowest) >= MAX_UNREAD_INPUT {
             return std::future::pending().await;
         }
-        let piece = self.source.recv().await;
+        let piece = self.source.recv().await.transpose()?;
         self.sent += piece.as_ref().map_or(0, |bytes| bytes.len() as u64);
         self.open = piece.is_some();
-        piece
+        Ok(piece)
     }
 }
 
@@ -463,10 +463,8 @@ struct OutputWriter {
 
 struct Task {
     host: String,
-    /// For output and for errors: the unterminated line, whether it is stale, and the destination
-    /// file.
-    lines: [Vec<u8>; 2],
-    stale: [bool; 2],
+    /// For output and for errors: the unterminated line, and the destination file.
+    lines: [LineBuffer; 2],
     files: [Option<Arc<File>>; 2],
 }
 
@@ -495,12 +493,7 @@ impl OutputWriter {
             };
             let output = file(&step.output)?;
             let errors = file(&step.error)?.or_else(|| output.clone());
-            tasks.push(Task {
-                host,
-                lines: [Vec::new(), Vec::new()],
-                stale: [false; 2],
-                files: [output, errors],
-            });
+            tasks.push(Task { host, lines: Default::default(), files: [output, errors] });
         }
         let is_raw = !step.label && (tasks.len() == 1 || step.terminal.is_some());
         Ok(Self { tasks, label: step.label, is_raw })
@@ -514,34 +507,27 @@ impl OutputWriter {
         if self.is_raw {
             return self.put(task, errors, bytes);
         }
-        let end = bytes.iter().rposition(|b| *b == b'\n' || *b == b'\r').map_or(0, |at| at + 1);
-        if end > 0 {
-            let mut complete = std::mem::take(&mut self.tasks[task].lines[usize::from(errors)]);
-            complete.extend_from_slice(&bytes[..end]);
-            self.put(task, errors, &complete)?;
-        }
-        self.tasks[task].lines[usize::from(errors)].extend_from_slice(&bytes[end..]);
-        self.tasks[task].stale[usize::from(errors)] = false;
-        Ok(())
+        let complete = self.tasks[task].lines[usize::from(errors)].push(bytes);
+        self.put(task, errors, &complete)
     }
 
     /// Writes the task's unterminated lines.
     fn flush(&mut self, task: usize) -> io::Result<()> {
-        for errors in [false, true] {
-            let rest = std::mem::take(&mut self.tasks[task].lines[usize::from(errors)]);
-            if !rest.is_empty() {
-                self.put(task, errors, &rest)?;
-            }
-        }
-        Ok(())
+        [false, true].into_iter().try_for_each(|errors| {
+            let rest = self.tasks[task].lines[usize::from(errors)].finish();
+            self.put(task, errors, &rest)
+        })
     }
 
-    /// Writes the unterminated lines that have not grown since the last call.
+    /// Writes prompts and progress bars.
     fn show_partial(&mut self) -> io::Result<()> {
-        for task in 0..self.tasks.len() {
-            let stale = std::mem::replace(&mut self.tasks[task].stale, [true; 2]);
-            if stale == [true; 2] {
-                self.flush(task)?;
+        for (errors, is_terminal) in [(false, io::stdout().is_terminal()), (true, io::stderr().is_terminal())]
+        {
+            for task in 0..self.tasks.len() {
+                let Task { lines, files, .. } = &mut self.tasks[task];
+                let stream = usize::from(errors);
+                let stale = lines[stream].take_stale(is_terminal && files[stream].is_none());
+                self.put(task, errors, &stale)?;
             }
         }
         Ok(())

@@ -36,6 +36,15 @@ pub struct Entry {
     pub env: BTreeMap<String, String>,
     /// The client wants to change its user's images instead.
     pub changes_images: bool,
+    /// The client wants the rank's own output instead.
+    pub output: Option<OutputPosition>,
+}
+
+/// A position in a rank's output: its attempt, and the number of frames that the client already has.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct OutputPosition {
+    pub epoch: u32,
+    pub frames: u64,
 }
 
 /// Calls `action` with a path of the socket in `control`. The real path may exceed the limit of 108 bytes.
@@ -71,9 +80,20 @@ async fn ready(stream: &mut impl Connection) -> io::Result<()> {
     }
 }
 
+async fn send_entry(stream: &mut impl Connection, entry: &Entry) -> io::Result<()> {
+    stream.write_all((serde_json::to_string(entry)? + "\n").as_bytes()).await
+}
+
 async fn enter(stream: &mut impl Connection, entry: &Entry) -> io::Result<()> {
-    stream.write_all((serde_json::to_string(entry)? + "\n").as_bytes()).await?;
+    send_entry(stream, entry).await?;
     ready(stream).await
+}
+
+/// Turns the stream into one of the rank's output. Returns false if the shim refuses, or is of 0.5.0 and starts a
+/// session instead.
+pub async fn attach(stream: &mut impl Connection, position: OutputPosition) -> io::Result<bool> {
+    send_entry(stream, &Entry { output: Some(position), ..Entry::default() }).await?;
+    Ok(wire::read(stream).await?.ok_or_else(closed)? == Message::Attached.into())
 }
 
 async fn open(stream: &mut impl Connection, entry: &Entry, request: Message) -> io::Result<()> {
@@ -160,7 +180,7 @@ async fn run(
                 (libc::SIGWINCH, (rows, columns)) => Message::Resize(rows, columns).into(),
                 _ => Message::Signal(number).into(),
             },
-            bytes = input.next() => bytes.map_or(Message::InputEnd.into(), Frame::Input),
+            bytes = input.next() => bytes?.map_or(Message::InputEnd.into(), Frame::Input),
         };
         // A closed connection shows when the next frame is read.
         let _ = orders.send(order);
@@ -191,8 +211,7 @@ pub fn command(words: &[String]) -> Command {
 pub async fn run_in_container(arguments: &[OsString]) -> io::Result<Ended> {
     let mut words = arguments.iter().map(|word| word.to_string_lossy().into_owned());
     let container = serde_json::from_str(&words.next().unwrap_or_default())?;
-    let entry =
-        Entry { container: Some(container), env: crate::variables::of_process(), changes_images: false };
+    let entry = Entry { container: Some(container), env: crate::variables::of_process(), ..Entry::default() };
     let control = Path::new(entry.env.get("FIREFLY_CONTROL").map_or("", String::as_str));
     // Not through the variable's link, whose use would mean that the job handles preemption itself.
     let control = control.with_file_name("control");

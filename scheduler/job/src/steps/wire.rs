@@ -59,6 +59,8 @@ pub enum Message {
     Connect(String),
     /// Client to session: run an SSH server that accepts this public key.
     Ssh(String),
+    /// Shim to client: the rank's own output follows.
+    Attached,
 }
 
 /// A running step.

@@ -1,0 +1,140 @@
+//! The input and output of `ff run` and `srun` are exact, and a detached job's output is kept whole.
+
+use crate::containers::script;
+use firefly_local::Shape;
+use firefly_tests::{Cluster, Ran, eventually};
+use std::os::unix::fs::MetadataExt;
+
+/// Waits for a file, in a script.
+const AWAIT: &str = "await() { until [ -s $1 ]; do sleep 0.05; done; }";
+
+fn shape(control: u32) -> Shape {
+    Shape { port_base: 0, storage_servers: 1, replication: 1, agents: 2, control }
+}
+
+fn run(cluster: &Cluster, text: &str) -> Ran {
+    script(cluster, cluster.dir(), &format!("set -o pipefail; {AWAIT}; {text}"))
+}
+
+fn read(cluster: &Cluster, name: &str) -> String {
+    std::fs::read_to_string(cluster.dir().join(name)).unwrap_or_default()
+}
+
+/// Sends random bytes through a job and back, to a reader that pauses.
+fn round_trip(megabytes: u32) {
+    let cluster = Cluster::start_shape(&shape(1));
+    run(&cluster, &format!("head -c {megabytes}M /dev/urandom > data")).ok();
+    for tool in ["run", "srun"] {
+        // The job must still be writing when the reader has paused, because the data exceed all buffers.
+        let reader = "await started; sleep 1; [ ! -e finished ] && cmp - data";
+        let job = "echo > started; cat; touch finished";
+        run(&cluster, &format!("ff {tool} sh -c '{job}' < data | {{ {reader}; }}; rm started finished")).ok();
+    }
+}
+
+#[test]
+fn random_bytes_pass_through_a_job_unchanged() {
+    round_trip(40);
+}
+
+#[test]
+#[ignore = "copies 8 GB; make test-slow runs it"]
+fn slow_two_gigabytes_pass_through_a_job_unchanged() {
+    round_trip(2048);
+}
+
+#[test]
+fn lines_of_several_ranks_stay_whole_and_srun_copies_its_input() {
+    let cluster = Cluster::start_shape(&shape(1));
+    assert_eq!(run(&cluster, r"ff run printf 'a,b\r\n1%%\r2%%'").ok(), "a,b\r\n1%\r2%");
+    // Each rank pauses within its last line.
+    let program = "x=$(head -c 100000 /dev/zero | tr '\\0' $RANK)
+                   for i in 1 2 3 4; do echo $x$x; done; printf $x; sleep 1.2; echo $x";
+    std::fs::write(cluster.dir().join("lines.sh"), program).unwrap();
+    let commands = "ff srun -N 2 sh lines.sh > plain; ff srun -l -N 2 sh lines.sh > labelled
+                    ff run -n 2 -o file sh lines.sh > prefixed; ff sbatch -W -N 2 -o step --wrap 'srun sh lines.sh'";
+    run(&cluster, commands).ok();
+    for (name, prefix) in
+        [("plain", ""), ("labelled", "#: "), ("prefixed", "r# | "), ("file", ""), ("step", "")]
+    {
+        let text = read(&cluster, name);
+        for rank in ["0", "1"] {
+            let line = prefix.replace('#', rank) + &rank.repeat(200_000);
+            assert_eq!(text.lines().filter(|found| *found == line).count(), 5, "{name}, rank {rank}");
+        }
+    }
+    assert_eq!(run(&cluster, "seq 3 | ff srun -n 2 wc -l").ok(), "3\n3\n");
+    // A task that has exited does not hold up the others, and neither does a rank without a task.
+    let one_exits = "seq 1000000 | ff srun -N 2 -n 3 sh -c '[ $SLURM_PROCID = 0 ] || wc -l'";
+    assert_eq!(run(&cluster, one_exits).ok(), "1000000\n1000000\n");
+}
+
+#[test]
+fn a_command_fails_if_its_input_or_output_is_incomplete() {
+    let cluster = Cluster::start_shape(&shape(1));
+    assert_eq!(run(&cluster, "ff srun yes | head -1 || echo $?").ok(), "y\n141\n");
+    assert!(run(&cluster, "! ff job wait j1").ok().contains("stopped"));
+    run(&cluster, "ff run echo lost > /dev/full").fails(1, "cannot write to standard output");
+    run(&cluster, "ff srun -o /dev/full echo lost").fails(74, "cannot write to /dev/full");
+    run(&cluster, "ff srun cat < /").fails(1, "cannot read standard input");
+    let restarts = "seq 3 | ff run --max-restarts 1 sh -c 'wc -l; [ $FIREFLY_EPOCH = 2 ]'";
+    run(&cluster, restarts).fails(1, "restarted without its input");
+    run(&cluster, "ff sbatch --wait -o missing/out --wrap true").fails(126, "missing/out: No such file");
+    // The job's log says that the end of the input is not the real one.
+    let killed =
+        "mkfifo fifo; ff run --name cut sh -c 'head -1 > got; cat' < fifo & exec 3> fifo; echo one >&3
+                  await got; kill -9 $!; ff job logs -f cut 2>&1";
+    assert!(run(&cluster, killed).ok().contains("standard input was closed early, after 4 bytes"));
+}
+
+#[test]
+fn output_is_exact_across_a_failover_and_a_restart_of_the_agents() {
+    let cluster = Cluster::start_shape(&shape(3));
+    run(&cluster, "head -c 40M /dev/urandom > data").ok();
+    let reader = "{ dd bs=1M count=4 iflag=fullblock; echo > reading; await go; cat; } | cmp - data";
+    std::thread::scope(|scope| {
+        let copy = scope.spawn(|| run(&cluster, &format!("ff srun cat < data | {reader}")));
+        eventually("the copy has begun", || cluster.dir().join("reading").exists() || copy.is_finished());
+        for role in [&crate::control::leader(&cluster, "scheduler"), "agent-1", "agent-2"] {
+            cluster.local.kill_role(role).unwrap();
+            cluster.local.start_role(&firefly_tests::ff(), role).unwrap();
+        }
+        std::fs::write(cluster.dir().join("go"), "\n").unwrap();
+        copy.join().unwrap().ok();
+    });
+}
+
+#[test]
+fn a_detached_jobs_output_is_kept_whole_in_a_private_file() {
+    let cluster = Cluster::laid_out(&shape(1));
+    cluster.configure("scheduler", |c| {
+        c.scheduler.as_mut().unwrap().log_per_job = Some("64KiB".parse().unwrap())
+    });
+    cluster.up();
+    let detached = "head -c 5M /dev/urandom > data; ff job wait $(ff job submit cat data); cmp ff-1.out data
+                    ff job wait $(ff run -d --array 2 sh -c 'echo $FIREFLY_ARRAY_INDEX >&2')";
+    run(&cluster, detached).ok();
+    assert_eq!(std::fs::metadata(cluster.dir().join("ff-1.out")).unwrap().mode() & 0o777, 0o600);
+    assert_eq!([read(&cluster, "ff-2_0.out"), read(&cluster, "ff-2_1.out")], ["0\n", "1\n"]);
+    // No file is left by a silent job, an attached one, or one that names its own. A rerun is detached.
+    let others = "ff job wait $(ff run -d true); ff run echo five; ff job wait $(ff run -d -o own echo six)
+                  ff job wait $(ff job rerun j5)";
+    run(&cluster, others).ok();
+    assert_eq!(run(&cluster, "ls ff-?.out; cat ff-7.out").ok(), "ff-1.out\nff-7.out\nfive\n");
+}
+
+#[test]
+#[ignore = "waits until the ranks give up on their commands; make test-slow runs it"]
+fn slow_a_file_takes_over_from_a_command_that_has_died_or_stopped() {
+    let cluster = Cluster::start_shape(&shape(1));
+    let job = "echo first; until [ -e go ]; do sleep 0.05; done; cat data";
+    let commands = format!(
+        "head -c 20M /dev/urandom > data
+         ff run sh -c '{job}' > one & dies=$!; await one
+         ff run sh -c '{job}' > two & stops=$!; await two
+         sleep 1; kill -KILL $dies; kill -STOP $stops; touch go
+         ff job wait j1; ff job wait j2; cmp ff-1.out data; cmp ff-2.out data
+         kill -CONT $stops; wait $stops"
+    );
+    run(&cluster, &commands).fails(1, "did not receive all of its output; the rest is in ff-2.out");
+}
