@@ -243,7 +243,7 @@ vm-test: $(BUILD_RELEASE) ## Containers and limits on Debian's kernel with syste
 .PHONY: slurm-test
 slurm-test: torch release ## The same scripts and commands on real Slurm and on Firefly, compared; needs root
 	@deploy/setup.sh mpi slurm
-	$(PYTHON) -m pytest -q tests/slurm/test_corpus.py tests/slurm/test_fs3.py --binary=$(FF) $(ARGS)
+	$(PYTHON) -m pytest -q tests/slurm/test_corpus.py tests/slurm/test_options.py tests/slurm/test_fs3.py --binary=$(FF) $(ARGS)
 
 .PHONY: clients-test
 clients-test: torch release ## submitit, Hydra, Lightning, Snakemake, Dask, Parsl, Ray and Accelerate; needs root

@@ -370,6 +370,21 @@ pub(crate) struct Status {
     pub(crate) network_fault: String,
     #[serde(default)]
     pub(crate) has_unsent_writes: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) failed_step: Option<FailedStep>,
+}
+
+/// The step of a batch script with the worst result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FailedStep {
+    pub(crate) step: u64,
+    /// The exit code, or 128 plus the signal number.
+    pub(crate) code: i32,
+}
+
+impl FailedStep {
+    /// The file in the status directory through which the hub tells the shim.
+    pub(crate) const FILE: &str = "failed-step.json";
 }
 
 /// Holds root's lease and the directories that its ranks use. Every user can reach it, and it needs no disk space.

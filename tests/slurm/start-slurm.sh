@@ -9,8 +9,9 @@ mkdir -p /run/munge /run/mysqld/data state spool-node{1,2} tmp-node{1,2}
 head -c 128 /dev/urandom >/run/munge/key
 chmod 600 /run/munge/key
 munged --foreground --force --key-file /run/munge/key --seed-file /run/munge/seed 2>munged.log &
+# Temporary tables are named after the process ID, which is the same in every cluster.
 mariadbd --no-defaults --user=root --datadir=/run/mysqld/data --socket=/run/mysqld/mysqld.sock --skip-grant-tables \
-    --bind-address=127.0.0.1 --innodb-log-file-size=16M 2>mariadb.log &
+    --bind-address=127.0.0.1 --tmpdir=/run/mysqld --innodb-log-file-size=16M 2>mariadb.log &
 
 cat >slurmdbd.conf <<END
 DbdHost=login

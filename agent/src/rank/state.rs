@@ -145,6 +145,9 @@ impl Rank {
             network_fault: status.network_fault.clone(),
             has_unsent_writes: status.has_unsent_writes,
             out_of_memory: status.out_of_memory,
+            failed_step: status
+                .failed_step
+                .map(|failed| wire::FailedStep { step: failed.step, exit_code: failed.code }),
             used: (status.most_memory_bytes > 0).then_some(wire::Used {
                 cpu_ms: status.cpu_ms,
                 memory_bytes: 0,

@@ -8,7 +8,7 @@ use super::spawn::{self, Failure, Spawned};
 use super::streams::Output;
 use crate::cgroup::{self, RankCgroup};
 use crate::container::{Namespace, PinNamespace};
-use crate::files::{self, Prepare, Start};
+use crate::files::{self, FailedStep, Prepare, Start};
 use crate::gpu::numa::Binding;
 use crate::secrets::Secrets;
 use crate::{memory_checkpoints, oom, sys, user};
@@ -17,7 +17,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use scheduler_job::BatchCommand;
 use scheduler_job::steps::Settings;
 use scheduler_job::tasks::{RENDEZVOUS_VARIABLES, select_torch_variables};
-use scheduler_job::variables::{HOSTS, SECRET_NAMES, SETTINGS, STEPS, UNSET_VARIABLES};
+use scheduler_job::variables::{HOSTS, REPEATED, SECRET_NAMES, SETTINGS, STEPS, TASK_COUNT, UNSET_VARIABLES};
 use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fs;
@@ -100,8 +100,8 @@ pub(crate) fn environment(prepare: &Prepare, start: &Start, dir: &Path) -> BTree
         env.extend(
             super::slurm::variables(prepare, start).into_iter().map(|(name, value)| (name.to_owned(), value)),
         );
-        let exported = exported(prepare);
-        env.extend(exported.iter().filter_map(|name| Some((name.clone(), prepare.env.get(name)?.clone()))));
+        let kept = exported(prepare).into_iter().chain(REPEATED.map(str::to_owned));
+        env.extend(kept.filter_map(|name| Some((name.clone(), prepare.env.get(&name)?.clone()))));
         select_torch_variables(&mut env, |name| prepare.env.contains_key(name));
         for name in env.remove(UNSET_VARIABLES).unwrap_or_default().split(',') {
             if !prepare.env.contains_key(name) {
@@ -117,6 +117,7 @@ pub(crate) fn environment(prepare: &Prepare, start: &Start, dir: &Path) -> BTree
             grace_ms: prepare.grace_ms,
             master_address: start.master_address.clone(),
             exported: exported(prepare),
+            has_task_count: prepare.env.contains_key(TASK_COUNT),
         };
         env.insert(HOSTS.to_owned(), start.hosts.join(","));
         env.insert(SETTINGS.to_owned(), serde_json::to_string(&settings).unwrap_or_default());
@@ -328,16 +329,25 @@ pub(crate) fn error_file(dir: &Path) -> Option<String> {
 }
 
 pub(crate) fn error_in(path: &Path) -> Option<String> {
+    let value: serde_json::Value = serde_json::from_str(&read_rank_file(path)?).ok()?;
+    let message = value.get("message")?;
+    let message = message.get("message").unwrap_or(message).as_str()?;
+    message.lines().next().map(str::to_owned)
+}
+
+/// The worst result among the steps of a batch script, as its hub has recorded it.
+pub(super) fn failed_step(dir: &Path) -> Option<FailedStep> {
+    serde_json::from_str(&read_rank_file(&files::of_user(dir).join("status").join(FailedStep::FILE))?).ok()
+}
+
+fn read_rank_file(path: &Path) -> Option<String> {
     // The folder belongs to the rank, which can put a link or a FIFO there at any time.
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
     let file = fs::OpenOptions::new().read(true).custom_flags(flags).open(path).ok()?;
     file.metadata().ok().filter(fs::Metadata::is_file)?;
     let mut text = String::new();
     file.take(ERROR_FILE_BYTES).read_to_string(&mut text).ok()?;
-    let value: serde_json::Value = serde_json::from_str(&text).ok()?;
-    let message = value.get("message")?;
-    let message = message.get("message").unwrap_or(message).as_str()?;
-    message.lines().next().map(str::to_owned)
+    Some(text)
 }
 
 #[cfg(test)]

@@ -685,6 +685,7 @@ impl Shim {
             self.write_notice(slurm::out_of_memory_notice(&self.prepare, reason));
         }
         let error = launch::error_file(&self.dir);
+        self.status.failed_step = launch::failed_step(&self.dir);
         self.probe.iter().flatten().for_each(|dir| delivery::release(dir));
         self.status_dir.release().iter().for_each(|warning| self.streams.announce(warning));
         self.await_reader();

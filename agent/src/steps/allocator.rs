@@ -83,8 +83,8 @@ impl Allocator {
         }
         if self.place(&want, &all(&want), false).is_none() {
             return Err(format!(
-                "cannot run this step: it requests more GPUs than the job's {} per node; request \
-                 fewer GPUs or tasks",
+                "cannot run this step: it requests more GPUs than the job's {} per node, or fewer than it has \
+                 nodes; adjust its GPUs, tasks or nodes",
                 self.gpus_per_node
             ));
         }
@@ -345,6 +345,9 @@ mod tests {
         assert_eq!(masks(Some(StepGpus::PerTask(2))), Some(vec![0b11, 0b1100, 0b11, 0b1100]));
         assert_eq!(masks(Some(StepGpus::PerTaskShared(1))), Some(vec![0b11; 4]));
         assert_eq!(masks(Some(StepGpus::Total(6))), Some(vec![0b111; 4]));
+        assert_eq!(masks(Some(StepGpus::Total(3))), Some(vec![0b11, 0b11, 0b1, 0b1]));
+        assert_eq!(masks(Some(StepGpus::TasksPerGpu(1))), Some(vec![0b1, 0b10, 0b1, 0b10]));
+        assert_eq!(masks(Some(StepGpus::TasksPerGpu(2))), Some(vec![0b1; 4]));
         assert_eq!((masks(Some(StepGpus::PerTask(3))), masks(Some(StepGpus::Total(9)))), (None, None));
     }
 }

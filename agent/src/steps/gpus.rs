@@ -28,17 +28,24 @@ pub(super) fn place(
     let attempt = |per_node: u32, per_task: u32| {
         let usable = candidates.iter().flat_map(|(node, ranks)| {
             let spare = free_gpus(*node).count_ones().checked_sub(per_node);
-            let tasks = spare.map_or(0, |spare| spare.checked_div(per_task).unwrap_or(u32::MAX));
+            let tasks = spare.map_or(0, |spare| match request {
+                StepGpus::TasksPerGpu(count) => spare.saturating_mul(count),
+                _ => spare.checked_div(per_task).unwrap_or(u32::MAX),
+            });
             ranks.iter().copied().take(tasks as usize)
         });
         let ranks = choose(&usable.collect())?;
         let nodes = by_node(&ranks);
         let mut masks = Vec::new();
-        for (node, tasks) in &nodes {
+        for (index, (node, tasks)) in nodes.iter().enumerate() {
             let (per_node, per_task) = (per_node as usize, per_task as usize);
             masks.extend((0..tasks.len()).map(|task| {
                 let (skip, take) = match request {
                     StepGpus::PerTask(_) => (task * per_task, per_task),
+                    StepGpus::TasksPerGpu(count) => (task / count as usize, 1),
+                    StepGpus::Total(count) => {
+                        (0, (count as usize).saturating_sub(index).div_ceil(nodes.len()))
+                    }
                     _ => (0, per_node + tasks.len() * per_task),
                 };
                 positions(free_gpus(*node)).skip(skip).take(take).fold(0, |mask, gpu| mask | 1 << gpu)
@@ -48,9 +55,12 @@ pub(super) fn place(
     };
     let found = match request {
         StepGpus::PerTask(count) | StepGpus::PerTaskShared(count) => attempt(0, count),
+        StepGpus::TasksPerGpu(_) => attempt(0, 0),
         StepGpus::PerNode(count) => attempt(count, 0),
         StepGpus::Total(count) => (0..=count.min(u64::BITS)).find_map(|per_node| {
-            attempt(per_node, 0).filter(|(_, nodes)| per_node as usize * nodes >= count as usize)
+            // Each node needs at least one GPU.
+            attempt(per_node, 0)
+                .filter(|(_, nodes)| (*nodes..=per_node as usize * nodes).contains(&(count as usize)))
         }),
     };
     found.map(|(placement, _)| placement)
@@ -78,6 +88,10 @@ pub(super) fn select_gpus(
     let local = run.step.gpus.iter().enumerate().filter(|(task, _)| node(*task) == node(run.task as usize));
     let on_node = local.fold(0, |union, (_, mask)| union | mask);
     env.insert("SLURM_GPUS_ON_NODE".into(), on_node.count_ones().to_string());
+    let indices: Vec<&str> = own.get("SLURM_JOB_GPUS").into_iter().flat_map(|list| list.split(',')).collect();
+    let indices: Vec<&str> =
+        positions(on_node).filter_map(|position| indices.get(position).copied()).collect();
+    env.insert("SLURM_STEP_GPUS".into(), indices.join(","));
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 use super::allocator::Allocator;
 use super::gpus::{Placement, job_gpus};
 use super::host;
+use crate::files::FailedStep;
 use crate::shim::port;
 use firefly_types::lock;
 use scheduler_job::steps::handshake::{self, Stream};
@@ -45,6 +46,7 @@ struct State {
     waiting: BTreeMap<u64, oneshot::Sender<Placement>>,
     /// The running steps, and the way to signal each.
     running: BTreeMap<u64, (StepInfo, mpsc::Sender<i32>)>,
+    failed_step: Option<FailedStep>,
     /// The idle hosts, and the `srun` connections that wait for a host.
     hosts: BTreeMap<u32, Stream>,
     waiters: BTreeMap<u32, Vec<oneshot::Sender<Stream>>>,
@@ -84,6 +86,7 @@ pub(super) async fn run(context: JobContext, script: Vec<OsString>) -> io::Resul
         steps: 0,
         waiting: BTreeMap::new(),
         running: BTreeMap::new(),
+        failed_step: None,
         hosts: BTreeMap::new(),
         waiters: BTreeMap::new(),
         addresses: BTreeMap::new(),
@@ -367,9 +370,31 @@ impl Hub {
         wire::write(&mut stream, &Message::Granted(granted).into()).await?;
         loop {
             tokio::select! {
-                // `srun` sends nothing more, so this means that it has exited.
-                _ = wire::read(&mut stream) => return Ok(()),
+                // `srun` sends only the step's result, so this means that it has exited.
+                last = wire::read(&mut stream) => {
+                    if let Ok(Some(Frame::Message(message))) = last && let Message::Ended(end) = *message {
+                        self.record_result(FailedStep { step, code: end.code });
+                    }
+                    return Ok(());
+                }
                 Some(signal) = signals.recv() => wire::write(&mut stream, &Message::Signal(signal).into()).await?,
+            }
+        }
+    }
+
+    /// Keeps the worst result of a step for the job's record.
+    fn record_result(&self, result: FailedStep) {
+        // As in Slurm, any exit code ranks above a signal.
+        let severity = |result: FailedStep| (result.code <= 128, result.code);
+        let mut state = lock(&self.state);
+        // A step that the end of the script has terminated has not failed.
+        let has_failed = result.code != 0 && !(state.over && result.code > 128);
+        if has_failed && state.failed_step.is_none_or(|worst| severity(result) > severity(worst)) {
+            state.failed_step = Some(result);
+            let Some(status) = self.context.own.get("FIREFLY_STATUS") else { return };
+            let file = std::path::Path::new(status).join(FailedStep::FILE);
+            if let Err(e) = std::fs::write(file, serde_json::to_vec(&result).unwrap_or_default()) {
+                firefly_types::eprintln!("firefly: cannot record the failure of step {}: {e}", result.step);
             }
         }
     }

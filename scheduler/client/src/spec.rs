@@ -515,6 +515,12 @@ impl SpecArgs {
         if self.ranks_per_node.is_some() {
             spec.env.remove(variables::UNSET_VARIABLES);
         }
+        // A script's steps would inherit the Slurm options that these options replace.
+        for (option, part) in [("gpus", "GPU"), ("cores", "CPUS_PER")] {
+            if self.given.contains(option) {
+                spec.env.retain(|name, _| !(name.starts_with("SLURM_") && name.contains(part)));
+            }
+        }
         spec.env.extend(self.named_variables()?);
         complete(&mut spec)?;
         Ok(spec)

@@ -392,6 +392,14 @@ pub(crate) struct Tally {
 }
 
 impl Attempt {
+    /// See [`Exit::failed_step`]. A batch script runs in the first rank.
+    pub fn failed_step(&self) -> Option<(u64, i32)> {
+        match &self.ranks.first()?.state {
+            RankState::Exited(exit) => exit.failed_step,
+            _ => None,
+        }
+    }
+
     /// Whether every rank is over or lost.
     pub fn is_over(&self) -> bool {
         self.tally.live == 0
@@ -572,6 +580,9 @@ pub struct Exit {
     /// A mount may still hold its writes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_unsent_writes: bool,
+    /// Of a batch script: the number and the exit code of the step with the worst result.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub failed_step: Option<(u64, i32)>,
 }
 
 impl fmt::Display for Exit {

@@ -200,14 +200,18 @@ impl Core {
         match stage {
             Stage::Suspending => self.exited_suspending(key.job, now, out),
             Stage::Running => {
-                if self.jobs.get(&key.job).and_then(|j| j.attempt()).is_some_and(|a| a.is_over()) {
-                    self.begin_end(
-                        key.job,
-                        EndCause::Completed,
-                        "every rank exited with code 0".into(),
-                        now,
-                        out,
-                    );
+                if let Some(attempt) =
+                    self.jobs.get(&key.job).and_then(|j| j.attempt()).filter(|a| a.is_over())
+                {
+                    let reason = match attempt.failed_step() {
+                        Some((step, code)) => {
+                            format!(
+                                "the script exited with code 0, but its step {step} failed with code {code}"
+                            )
+                        }
+                        None => "every rank exited with code 0".into(),
+                    };
+                    self.begin_end(key.job, EndCause::Completed, reason, now, out);
                 }
             }
             Stage::Ending => self.end_if_over(key.job, now, out),

@@ -23,6 +23,15 @@ pub const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
 pub const DEVICE_ORDER: &str = "CUDA_DEVICE_ORDER";
 /// Set in Slurm jobs whose tasks each see only this number of GPUs.
 pub const GPUS_PER_TASK: &str = "SLURM_GPUS_PER_TASK";
+/// The value of `--gpus-per-node`.
+pub const GPUS_PER_NODE: &str = "SLURM_GPUS_PER_NODE";
+/// The value of `--cpus-per-task`.
+pub const CPUS_PER_TASK: &str = "SLURM_CPUS_PER_TASK";
+/// The variables that repeat an option, and are unset without it. The agent derives them from the job's resources
+/// only for submitters of 0.5.0, which neither set them nor list them in [`UNSET_VARIABLES`].
+pub const REPEATED: [&str; 2] = [GPUS_PER_NODE, CPUS_PER_TASK];
+/// The number of tasks. A job's specification has this variable only if its options determine that number.
+pub const TASK_COUNT: &str = "SLURM_NTASKS";
 /// If this is `none`, the tasks on a node share their GPUs despite [`GPUS_PER_TASK`].
 pub const GPU_BIND: &str = "SLURM_GPU_BIND";
 /// The variable that lists the NUMA node of each of the job's GPUs, for job steps.

@@ -264,6 +264,7 @@ fn attempt_to(job: JobId, attempt: &Attempt, all_ranks: bool, uses: &LiveUsage) 
         step: attempt.step,
         opportunistic: attempt.opportunistic.is_some(),
         exit_code: attempt.exit_code,
+        failed_step: attempt.failed_step().map(|(step, exit_code)| wire::FailedStep { step, exit_code }),
         nodes: u32::try_from(attempt.seats.len()).unwrap_or(u32::MAX),
         suspend: attempt.suspend.as_ref().map(|s| wire::SuspendStatus {
             reason: s.reason.clone(),
@@ -574,6 +575,7 @@ pub(crate) fn report_from(report: wire::RankReport) -> Option<(RankReport, Said)
             network_fault: name(&report.network_fault),
             has_unsent_writes: report.has_unsent_writes,
             out_of_memory: report.out_of_memory,
+            failed_step: report.failed_step.map(|failed| (failed.step, failed.exit_code)),
             preempt_signal: report.preempt_signal,
             cpu_ms: report.used.map_or(0, |used| used.cpu_ms),
             most_memory_bytes: report.used.map_or(0, |used| used.most_memory_bytes),
@@ -678,10 +680,15 @@ pub(crate) fn reads_input(spec: &JobSpec, rank: u32) -> bool {
     spec.input && (rank == 0 || (spec.slurm && !spec.batch && spec.terminal.is_none()))
 }
 
-/// Host names of the nodes of a job, in the order of ranks.
+/// The names of a job's nodes, in the order of ranks. If nodes share a host, as after `ff up`, the later ones go by their
+/// IDs. The first keeps the host name, because scripts use it as the rendezvous address.
 pub(crate) fn hosts(job: &Job, core: &Core) -> Vec<String> {
-    let seats = job.attempt().into_iter().flat_map(|a| &a.seats);
-    seats.filter_map(|s| core.node(s.node)).map(|n| n.record.info.host.clone()).collect()
+    let mut seen = std::collections::BTreeSet::new();
+    let nodes =
+        job.attempt().into_iter().flat_map(|a| &a.seats).filter_map(|s| Some(&core.node(s.node)?.record));
+    nodes
+        .map(|node| if seen.insert(&node.info.host) { node.info.host.clone() } else { node.id.to_string() })
+        .collect()
 }
 
 fn millis(time: Duration) -> u32 {

@@ -106,3 +106,9 @@ done
 wait
 sort gpu0 gpu1
 END
+
+#### variables-repeat-options
+batch -N2 --gpus-per-node 1 --cpus-per-gpu 1 --mem-per-gpu 100M <<'END'
+variables SLURM_GPUS_PER_NODE SLURM_CPUS_PER_GPU SLURM_MEM_PER_GPU SLURM_CPUS_PER_TASK
+END
+batch --gres gpu:1 <<<'variables SLURM_GPUS_PER_NODE'

@@ -228,3 +228,23 @@ outcome
 #### script-background-process
 batch <<<'sleep 300 & echo $! >pid'
 await "! kill -0 $(cat pid) 2>/dev/null"
+
+#### sbatch-comments-and-escapes
+for line in '#SBATCH -J train#remark' '#SBATCH -J a\#b' '#SBATCH -J "a\"b"' '  #SBATCH -J indented'; do
+    printf '#!/bin/sh\n%s\ntrue\n' "$line" >job.sh
+    submit -H job.sh
+    squeue -h -j "$J" -o %j
+done
+
+#### sbatch-memory-overrides-variable
+SBATCH_MEM_PER_CPU=1G held --mem=100M
+squeue -h -j "$J" -o %m
+
+#### sbatch-pbs-lines
+printf '#!/bin/sh\n#PBS -l nodes=2\ntrue\n' >job.sh
+verdict sbatch -H job.sh
+
+#### sbatch-whole-nodes-in-accounting
+batch -N2 --exclusive --mem 100M <<<'squeue -h -j $SLURM_JOB_ID -o %C'
+sacct -nXP -j "$J" -o AllocCPUS,ReqCPUS
+sacct -nXP -j "$J" -o AllocTRES | tr , '\n' | grep -v ^billing

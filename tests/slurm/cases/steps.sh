@@ -195,3 +195,52 @@ batch -n2 <<<'srun --multi-prog programs | sort'
 
 #### step-binding-options
 batch -n1 <<<'srun --cpu-bind=none --mpi=none --wait=60 --kill-on-bad-exit=1 --exact --quiet echo ran'
+
+#### step-input-variables
+batch -N2 --exclusive <<'END'
+SLURM_NTASKS_PER_NODE=2 srun hostname | sort
+SLURM_NTASKS=1 SLURM_NNODES=1 srun hostname
+SLURM_JOB_NUM_NODES=1 srun hostname
+SLURM_LABELIO=1 srun -N1 hostname
+A=1 SLURM_EXPORT_ENV=NONE srun -N1 /bin/sh -c 'echo ${A-unset}'
+SLURM_KILL_BAD_EXIT=1 timeout 40 srun sh -c '[ $SLURM_PROCID = 0 ] && exit 3; sleep 30; echo survived'
+true
+END
+
+#### step-overlap-variable
+SLURM_OVERLAP=1 batch -n1 --mem 1G <<'END'
+srun sh -c 'touch first; until [ -e second ]; do sleep 0.2; done' &
+until [ -e first ]; do sleep 0.1; done
+srun touch second
+wait
+END
+
+#### step-inherits-counts
+batch -N2 -n2 --exclusive <<<'srun -N1 hostname; srun -w node2 hostname | sort'
+
+#### step-inherits-export
+batch --export NONE <<<'export A=1; srun /bin/sh -c "echo \${A-unset}"; srun --export ALL /bin/sh -c "echo \$A"'
+
+#### step-overrides-task-count
+batch -N2 -n4 <<<'srun --ntasks-per-node 1 hostname | sort'
+
+#### step-wait
+batch -N2 <<<'srun --wait 1 sh -c "[ \$SLURM_PROCID = 0 ] || { sleep 30; echo survived; }" || echo ended'
+
+#### step-gpu-binding
+batch -n2 --gres gpu:2 <<'END'
+for binding in single:1 single:2 per_task:1; do
+    srun --gpu-bind $binding bash -c 'variables SLURM_PROCID CUDA_VISIBLE_DEVICES' | sort
+done
+END
+
+#### step-fills-cpus
+batch -N2 --exclusive <<<'srun -c1 hostname | sort'
+
+#### step-derived-exit-code
+batch -n1 <<<'srun sh -c "exit 3"; srun sh -c "exit 77"; srun sh -c "kill -KILL \$\$"; srun true'
+sacct -nXP -j "$J" -o DerivedExitCode
+
+#### srun-joins-job-of-variable
+sleeper -N2
+SLURM_JOB_ID=$J timeout 30 srun --overlap -N1 -n1 printenv SLURM_JOB_ID | grep -cx "$J"

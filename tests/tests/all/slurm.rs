@@ -2,6 +2,7 @@
 
 mod control;
 mod mpi;
+mod options;
 mod preemption;
 mod scripts;
 

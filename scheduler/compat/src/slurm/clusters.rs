@@ -1,5 +1,7 @@
 //! The `--clusters` option. Firefly has no federation, so there is only one cluster.
 
+use firefly_context::Usage;
+
 /// The cluster's name in Slurm's commands and variables.
 pub(super) const CLUSTER: &str = "firefly";
 
@@ -11,14 +13,29 @@ pub(super) struct Clusters {
 }
 
 impl Clusters {
-    /// Reports a list without this cluster. Scripts from other sites name theirs, and are meant to run here.
+    fn excludes_this(&self) -> bool {
+        !self.clusters.is_empty() && !self.clusters.iter().any(|name| name == CLUSTER || name == "all")
+    }
+
+    /// Reports a list without this cluster.
     pub(super) fn warn(&self, tool: &str) {
-        if !self.clusters.is_empty() && !self.clusters.iter().any(|name| name == CLUSTER || name == "all") {
+        if self.excludes_this() {
             eprintln!(
                 "{tool}: ignoring --clusters={}: the only cluster is {CLUSTER}",
                 self.clusters.join(",")
             );
         }
+    }
+
+    /// Refuses a job that is meant for another cluster.
+    pub(super) fn check(&self) -> Result<(), Usage> {
+        if self.excludes_this() {
+            let list = self.clusters.join(",");
+            return Err(Usage(format!(
+                "cannot submit to --clusters={list}: the only cluster is {CLUSTER}; remove the option"
+            )));
+        }
+        Ok(())
     }
 
     /// Whether the list names this cluster itself. `sbatch` then adds the name to the job's ID.

@@ -1,44 +1,9 @@
-//! The variables that `sbatch` and `srun` read as options, and those that they pass to a job.
+//! The variables that `sbatch` and `srun` pass to a job.
 
 use anyhow::Result;
 use firefly_context::Usage;
 use scheduler_client::is_own;
 use std::collections::HashMap;
-
-/// The names after `SBATCH_` that differ from their option's.
-const RENAMED: [(&str, &str); 8] = [
-    ("TIMELIMIT", "time"),
-    ("MEM_PER_NODE", "mem"),
-    ("ARRAY_INX", "array"),
-    ("DEBUG", "verbose"),
-    ("CPU_FREQ_REQ", "cpu-freq"),
-    ("REQ_SWITCH", "switches"),
-    ("USE_MIN_NODES", "use-min-nodes"),
-    ("NO_REQUEUE", "no-requeue"),
-];
-
-/// The options that `SBATCH_` variables set, each with its variable. They override a script's `#SBATCH` lines.
-pub(super) fn sbatch_options(command: &clap::Command) -> Vec<(String, String)> {
-    let mut options = Vec::new();
-    for (name, value) in variables().filter(|(_, value)| !value.is_empty()) {
-        let Some(suffix) = name.strip_prefix("SBATCH_") else { continue };
-        let renamed =
-            RENAMED.iter().find(|(variable, _)| *variable == suffix).map(|(_, option)| (*option).to_owned());
-        let long = renamed.unwrap_or_else(|| suffix.to_ascii_lowercase().replace('_', "-"));
-        // Sites also use the prefix for variables of their own, which Slurm does not read.
-        let Some(option) = command.get_arguments().find(|option| option.get_long() == Some(&long)) else {
-            continue;
-        };
-        let is_flag = !option.get_action().takes_values() || option.is_require_equals_set();
-        match value.as_str() {
-            _ if ["wrap", "help", "version"].contains(&long.as_str()) => {}
-            "0" | "no" if is_flag => {}
-            _ if is_flag => options.push((name, format!("--{long}"))),
-            _ => options.push((name, format!("--{long}={value}"))),
-        }
-    }
-    options
-}
 
 fn variables() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os()
@@ -50,7 +15,7 @@ pub(super) fn exported(export: &str) -> Result<HashMap<String, String>> {
     let is_in_job = std::env::var_os("FIREFLY_JOB_ID").is_some();
     let is_passed = |name: &str| {
         !is_own(name)
-            || name == super::mpi::MPI_TYPE
+            || super::inputs::is_step_setting(name)
             || (!is_in_job && scheduler_core::SLURM_SETTABLE.contains(&name))
     };
     let mut env = HashMap::new();

@@ -1,89 +1,112 @@
-//! Options of `sbatch` and `srun` that are accepted and ignored.
+//! The options of `sbatch`, `srun` and `salloc` that are not implemented.
 //!
-//! Options such as `--container` are not listed, because ignoring them would change what the job does.
+//! A hint is ignored with a warning. An option that could change what runs, where, or for how long is refused.
 
+use anyhow::Result;
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use firefly_context::Usage;
 
-const WITH_VALUE: &[&str] = &[
-    "acctg-freq",
-    "cluster-constraint",
-    "constraint",
-    "core-spec",
-    "cores-per-socket",
-    "cpu-bind",
-    "cpu_bind",
-    "cpu-freq",
-    "deadline",
-    "delay-boot",
-    "distribution",
-    "extra-node-info",
-    "gpu-freq",
-    "gpus-per-socket",
-    "gres-flags",
-    "hint",
-    "kill-on-invalid-dep",
-    "licenses",
-    "mcs-label",
-    "mem-bind",
-    "network",
-    "ntasks-per-core",
-    "ntasks-per-socket",
-    "power",
-    "prefer",
-    "priority",
-    "profile",
-    "reservation",
-    "sockets-per-node",
-    "switches",
-    "thread-spec",
-    "threads-per-core",
-    "time-min",
+/// A name that ends with `=` requires a value. The others accept one after `=`.
+const HINTS: &str = "acctg-freq= bell compress cpu-bind= cpu_bind= cpu-freq= delay-boot= disable-status gpu-freq= \
+    gres-flags= hint= mem-bind= msg-timeout= network= nice no-bell ntasks-per-core= oversubscribe power= prefer= \
+    priority= profile= quit-on-interrupt slurmd-debug= switches= threads= time-min= verbose";
+
+/// Names as in [`HINTS`], and what to do instead.
+const REFUSED: [(&str, &str); 12] = [
+    (
+        "batch= cluster-constraint= constraint= contiguous mcs-label= reservation=",
+        "select nodes with --partition, --nodelist or a GPU type",
+    ),
+    (
+        "core-spec= cores-per-socket= extra-node-info= gpus-per-socket= ntasks-per-socket= sockets-per-node= \
+         thread-spec= threads-per-core=",
+        "request CPUs, GPUs and tasks per node or per task",
+    ),
+    ("distribution= spread-job", "use --nodes and --ntasks-per-node; consecutive tasks share a node"),
+    ("nodefile= relative=", "name the nodes with --nodelist"),
+    ("deadline=", "limit the job with --time"),
+    ("bb= bbf= bcast bcast-exclude= send-libs", "keep the files on a shared file system"),
+    ("container=", "use --container-image"),
+    (
+        "epilog= prolog= propagate task-epilog= task-prolog=",
+        "run the commands, or `ulimit`, in a wrapper script",
+    ),
+    ("export-file= get-user-env preserve-env", "pass variables with --export"),
+    ("gid= uid=", "submit the job as that user"),
+    ("accel-bind=", "use --gpus-per-task"),
+    (
+        "het-group= kill-command kill-on-invalid-dep= licenses= no-allocate no-kill reboot resv-ports x11",
+        "remove it",
+    ),
 ];
 
-/// Some flags accept an optional value after `=`.
-const FLAGS: &[&str] = &[
-    "contiguous",
-    "get-user-env",
-    "ignore-pbs",
-    "nice",
-    "no-kill",
-    "overcommit",
-    "oversubscribe",
-    "propagate",
-    "reboot",
-    "spread-job",
-    "use-min-nodes",
-    "verbose",
-    "x11",
-];
-
-const SHORT: [(char, &str); 9] = [
+const SHORT: [(char, &str); 14] = [
     ('B', "extra-node-info"),
     ('C', "constraint"),
+    ('E', "preserve-env"),
+    ('F', "nodefile"),
     ('L', "licenses"),
-    ('O', "overcommit"),
     ('S', "core-spec"),
+    ('T', "threads"),
+    ('X', "disable-status"),
+    ('Z', "no-allocate"),
     ('k', "no-kill"),
     ('m', "distribution"),
+    ('r', "relative"),
     ('s', "oversubscribe"),
     ('v', "verbose"),
 ];
 
-/// The ignored options that were given.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Ignored(pub(super) Vec<&'static str>);
-
-impl Ignored {
-    pub(super) fn warn(&self, tool: &str) {
-        if !self.0.is_empty() {
-            eprintln!("{tool}: ignoring unsupported options: --{}", self.0.join(", --"));
-        }
+/// Whether this value of a refused option asks for what Firefly does anyway.
+fn is_default(name: &str, value: &str) -> bool {
+    match name {
+        "constraint" | "licenses" | "reservation" => value.is_empty(),
+        // The parts after the first are hints for CPU binding.
+        "distribution" => matches!(value.split(':').next(), Some("block" | "*")) && !value.contains(','),
+        "epilog" | "prolog" | "propagate" => value.eq_ignore_ascii_case("none"),
+        "kill-on-invalid-dep" => value == "yes",
+        "no-kill" => value == "off",
+        "threads-per-core" => value == "1",
+        _ => false,
     }
+}
+
+fn names(list: &'static str) -> impl Iterator<Item = &'static str> {
+    list.split(' ').map(|name| name.trim_end_matches('='))
+}
+
+/// The error for an option that is not implemented.
+pub(super) fn refusal(option: &str, advice: &str) -> anyhow::Error {
+    Usage(format!("{option} is not supported, and ignoring it could change the job: {advice}")).into()
+}
+
+/// Refuses the `:` that separates the components of a heterogeneous job.
+pub(super) fn refuse_components(words: &[String]) -> Result<()> {
+    if words.iter().any(|word| word == ":") {
+        let message = "heterogeneous jobs and steps (`:`) are not supported: start one step for each program, or use \
+                       `srun --multi-prog`";
+        return Err(Usage(message.into()).into());
+    }
+    Ok(())
+}
+
+/// The options that were given and are not implemented.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Ignored {
+    pub(super) hints: Vec<&'static str>,
+    /// Names, each with its advice.
+    pub(super) refused: Vec<(&'static str, &'static str)>,
 }
 
 impl clap::FromArgMatches for Ignored {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        Ok(Self(WITH_VALUE.iter().chain(FLAGS).copied().filter(|name| matches.contains_id(name)).collect()))
+        let refused = REFUSED.iter().flat_map(|(list, advice)| names(list).map(move |name| (name, *advice)));
+        let matters =
+            |name: &str| matches.get_one::<String>(name).is_some_and(|value| !is_default(name, value));
+        Ok(Self {
+            hints: names(HINTS).filter(|name| matches.contains_id(name)).collect(),
+            refused: refused.filter(|(name, _)| matters(name)).collect(),
+        })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -94,12 +117,18 @@ impl clap::FromArgMatches for Ignored {
 
 impl clap::Args for Ignored {
     fn augment_args(command: Command) -> Command {
-        let option = |name: &&'static str| {
-            let short = SHORT.iter().find(|(_, long)| long == name).map(|(short, _)| *short);
-            Arg::new(*name).long(*name).short(short).hide(true).action(ArgAction::Append)
+        let option = |entry: &'static str| {
+            let name = entry.trim_end_matches('=');
+            let short = SHORT.iter().find(|(_, long)| *long == name).map(|(short, _)| *short);
+            let option = Arg::new(name).long(name).short(short).hide(true).action(ArgAction::Set);
+            if name == entry {
+                option.num_args(0..=1).require_equals(true).default_missing_value("")
+            } else {
+                option
+            }
         };
-        let flag = |name| option(name).num_args(0..=1).require_equals(true);
-        command.args(WITH_VALUE.iter().map(option)).args(FLAGS.iter().map(flag))
+        let lists = REFUSED.iter().map(|(list, _)| *list).chain([HINTS]);
+        command.args(lists.flat_map(|list| list.split(' ')).map(option))
     }
 
     fn augment_args_for_update(command: Command) -> Command {

@@ -6,7 +6,7 @@ use anyhow::Result;
 use firefly_context::visit_jobs;
 use firefly_context::{Authenticated, caller, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use firefly_proto::scheduler::{Job, JobSpec, JobState, ListJobsRequest};
+use firefly_proto::scheduler::{Job, JobSpec, JobState, ListJobsRequest, Node};
 use firefly_types::JobId;
 use scheduler_client::{is_final, nodes, ran};
 use scheduler_core::Numbers;
@@ -93,13 +93,26 @@ pub(super) struct JobRow {
     pub(super) numbers: Vec<u32>,
     /// The hosts of the current or final attempt.
     pub(super) hosts: Vec<String>,
+    /// The cores and GPUs of these hosts, if the job has whole nodes.
+    whole_nodes: Option<(u64, u64)>,
 }
 
 impl JobRow {
     pub(super) fn new(mut job: Job, spec: Arc<JobSpec>, names: &Names) -> Self {
         let hosts = node_ids(&job).into_iter().map(|node| names.of(node)).collect();
         let numbers = job.array_index.into_iter().chain(std::mem::take(&mut job.merged_indices)).collect();
-        Self { spec, numbers, hosts, job }
+        Self { spec, numbers, hosts, job, whole_nodes: None }
+    }
+
+    /// Records the size of a job with whole nodes, unless one of them has left the cluster.
+    fn with_allocation(mut self, known: &HashMap<u32, &Node>) -> Self {
+        let ids = node_ids(&self.job);
+        if !ids.is_empty() && (self.spec.exclusive || self.spec.nodes.max(self.spec.most_nodes) > 1) {
+            self.whole_nodes = ids.iter().try_fold((0, 0), |(cores, gpus), id| {
+                known.get(id).map(|node| (cores + u64::from(node.cores), gpus + u64::from(node.gpus)))
+            });
+        }
+        self
     }
 
     /// `12`; in an array `12_3` or `12_[4-99%8]`.
@@ -151,7 +164,12 @@ impl JobRow {
         self.spec.cores_per_node.max(self.spec.ranks_per_node)
     }
 
+    /// The allocated cores, or the requested ones while the job waits.
     pub(super) fn cores(&self) -> u64 {
+        self.whole_nodes.map_or_else(|| self.requested_cores(), |(cores, _)| cores)
+    }
+
+    pub(super) fn requested_cores(&self) -> u64 {
         let unused_ranks = self.nodes() * self.spec.ranks_per_node - self.tasks();
         u64::from(self.cores_per_node()) * u64::from(self.nodes())
             - u64::from(unused_ranks * self.cores_per_task())
@@ -165,12 +183,25 @@ impl JobRow {
         TaskLayout::new(self.nodes(), self.spec.ranks_per_node, self.spec.tasks).tasks
     }
 
-    /// The requested CPUs, GPUs, memory and nodes, as a list of trackable resources.
+    /// Like [`Self::requested_resources`], with all CPUs and GPUs of whole nodes.
     pub(super) fn resources(&self) -> String {
-        let (gpus, memory) = (self.spec.gpus_per_node * self.nodes(), self.memory_bytes());
+        self.whole_nodes
+            .map_or_else(|| self.requested_resources(), |(cores, gpus)| self.resource_list(cores, gpus))
+    }
+
+    /// The requested CPUs, GPUs, memory and nodes, as a list of trackable resources.
+    pub(super) fn requested_resources(&self) -> String {
+        self.resource_list(
+            self.requested_cores(),
+            u64::from(self.spec.gpus_per_node) * u64::from(self.nodes()),
+        )
+    }
+
+    fn resource_list(&self, cores: u64, gpus: u64) -> String {
+        let memory = self.memory_bytes();
         let gpus = if gpus > 0 { format!(",gres/gpu={gpus}") } else { String::new() };
         let memory = if memory > 0 { format!(",mem={}", size(memory)) } else { String::new() };
-        format!("cpu={}{gpus}{memory},node={}", self.cores(), self.nodes())
+        format!("cpu={cores}{gpus}{memory},node={}", self.nodes())
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
@@ -193,6 +224,17 @@ impl JobRow {
             code if code > 128 && was_signalled(code - 128) => (0, code - 128),
             code => (code, 0),
         }
+    }
+
+    /// The worst exit code and signal of the job's steps. A job without a script is its only step.
+    pub(super) fn derived_exit_code(&self) -> String {
+        let failed = self.job.attempts.last().and_then(|attempt| attempt.failed_step);
+        let (code, signal) = match failed.map_or(0, |step| step.exit_code) {
+            _ if !self.spec.batch => self.exit(),
+            code @ 129..=192 => (0, code - 128),
+            code => (code, 0),
+        };
+        format!("{code}:{signal}")
     }
 
     /// Slurm's code for why the job is waiting or has failed.
@@ -348,10 +390,11 @@ impl Filter {
         let collect = |job, spec: &Arc<JobSpec>| jobs.push((job, spec.clone()));
         visit_jobs(scheduler, request, collect).await.map_err(|s| sentence(&s))?;
         let has_nodes = jobs.iter().any(|(job, _)| !job.attempts.is_empty());
-        let names = if has_nodes { Names::new(&all_nodes(scheduler).await?) } else { Names::default() };
+        let nodes = if has_nodes { all_nodes(scheduler).await? } else { Vec::new() };
+        let (names, by_id) = (Names::new(&nodes), nodes.iter().map(|node| (node.node_id, node)).collect());
         Ok(jobs
             .into_iter()
-            .map(|(job, spec)| JobRow::new(job, spec, &names))
+            .map(|(job, spec)| JobRow::new(job, spec, &names).with_allocation(&by_id))
             .filter(|job| self.matches(job, &names))
             .collect())
     }

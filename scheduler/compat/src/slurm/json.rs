@@ -78,7 +78,7 @@ pub(super) fn queued_job(row: &JobRow) -> Value {
         "cpus_per_task": optional(Some(row.cores_per_task())),
         "tasks": optional(Some(row.tasks())),
         "memory_per_node": optional((spec.memory_per_node_bytes > 0).then_some(spec.memory_per_node_bytes >> 20)),
-        "tres_req_str": row.resources(),
+        "tres_req_str": row.requested_resources(),
         "time_limit": limit(row),
         "submit_time": time(job.submitted_unix_ms),
         "start_time": time(row.started_unix_ms()),
@@ -108,7 +108,7 @@ pub(super) fn accounted_job(row: &JobRow) -> Value {
         "array": { "job_id": job.array_job_id.unwrap_or(0), "task_id": optional(job.array_index) },
         "nodes": row.host_list(),
         "allocation_nodes": row.nodes(),
-        "required": { "CPUs": row.cores(), "memory_per_node": optional(Some(spec.memory_per_node_bytes >> 20)) },
+        "required": { "CPUs": row.requested_cores(), "memory_per_node": optional(Some(spec.memory_per_node_bytes >> 20)) },
         "time": {
             "submission": job.submitted_unix_ms / 1_000,
             "start": row.started_unix_ms() / 1_000,

@@ -13,8 +13,10 @@ pub mod fuzzing;
 mod gpus;
 mod hosts;
 mod ignored;
+mod inputs;
 mod jobs;
 mod json;
+mod memory;
 mod mpi;
 mod multi_prog;
 mod options;
@@ -23,10 +25,12 @@ mod salloc;
 mod scancel;
 mod scontrol;
 mod script;
+mod shape;
 mod signals;
 mod sinfo;
 mod squeue;
 mod srun;
+mod step_request;
 mod steps;
 mod submit;
 mod times;
@@ -129,14 +133,14 @@ pub async fn run(tool: Tool, state: Option<PathBuf>, arguments: Vec<OsString>) -
     }
     match tool {
         Tool::Sbatch => submit::sbatch(arguments, &global).await,
-        Tool::Srun => srun::srun(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Srun => srun::srun(arguments, &global).await,
         Tool::Squeue => squeue::squeue(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
         Tool::Sinfo => sinfo::sinfo(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
         Tool::Sacct => sacct::sacct(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
         Tool::Scancel => scancel::scancel(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
         Tool::Scontrol => scontrol::scontrol(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
         Tool::Sacctmgr => accounts::sacctmgr(&parse(arguments).unwrap_or_else(|e| e.exit())),
-        Tool::Salloc => salloc::salloc(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Salloc => salloc::salloc(arguments, &global).await,
         Tool::Sshare => Ok(accounts::sshare(&parse(arguments).unwrap_or_else(|e| e.exit()))),
     }
 }

@@ -18,7 +18,7 @@ pub(super) fn command(command: &[String]) -> Result<Vec<String>> {
 pub(super) fn dispatcher(text: &str) -> Result<String, String> {
     let mut script = String::new();
     for (number, line) in (1..).zip(text.lines()) {
-        let words = words(line).ok_or_else(|| format!("line {number}: unterminated quote"))?;
+        let words = words(line, false).ok_or_else(|| format!("line {number}: unterminated quote"))?;
         let Some((tasks, program)) = words.split_first() else { continue };
         let ranges = ranges(tasks).filter(|_| !program.is_empty()).ok_or_else(|| {
             format!(

@@ -3,10 +3,12 @@
 use super::clusters::Clusters;
 use super::containers::ContainerOptions;
 use super::dependencies::Dependencies;
-use super::gpus::GpuOptions;
+use super::gpus::{Binding, GpuOptions};
 use super::hosts::Hosts;
-use super::ignored::Ignored;
+use super::ignored::{Ignored, refusal};
 use super::jobs::partition;
+use super::memory::{MemoryOptions, mebibytes};
+use super::shape::{Capacity, Counts};
 use super::signals::Warning;
 use super::times;
 use anyhow::Result;
@@ -15,7 +17,7 @@ use firefly_proto::scheduler::{Container, JobSpec, Node};
 use firefly_types::Span;
 use firefly_types::units::clock;
 use scheduler_client::{FaultArgs, Given, Nodes, preempt_signal};
-use scheduler_job::variables::is_host_setting;
+use scheduler_job::variables::{CPUS_PER_TASK, TASK_COUNT, is_host_setting};
 use std::collections::BTreeSet;
 
 /// Options common to `sbatch` and `srun`, on the command line and in `#SBATCH` lines.
@@ -36,7 +38,7 @@ pub(super) struct JobOptions {
     /// Tasks per node
     #[arg(long, visible_alias = "tasks-per-node")]
     pub(super) ntasks_per_node: Option<u32>,
-    /// Tasks per GPU
+    /// Tasks per GPU; each task sees only its GPU
     #[arg(long)]
     ntasks_per_gpu: Option<u32>,
     /// CPU cores per task
@@ -48,15 +50,14 @@ pub(super) struct JobOptions {
     /// Minimum CPU cores per node
     #[arg(long)]
     mincpus: Option<u32>,
-    /// Memory per node, in MiB or with a suffix K, M, G or T
+    /// Request the CPUs of only one task on each node
+    #[arg(short = 'O', long)]
+    overcommit: bool,
+    /// Use the minimum of a range of nodes
     #[arg(long)]
-    pub(super) mem: Option<String>,
-    /// Memory per CPU core
-    #[arg(long)]
-    pub(super) mem_per_cpu: Option<String>,
-    /// Memory per GPU
-    #[arg(long)]
-    mem_per_gpu: Option<String>,
+    use_min_nodes: bool,
+    #[command(flatten)]
+    pub(super) memory: MemoryOptions,
     /// Size of the job's private /tmp on each node, in MiB or with a suffix K, M, G or T
     #[arg(long)]
     tmp: Option<String>,
@@ -94,7 +95,7 @@ pub(super) struct JobOptions {
     /// between them all must be satisfied, with `?` one
     #[arg(short = 'd', long, default_value = "", hide_default_value = true)]
     pub(super) dependency: Dependencies,
-    /// Run only on these nodes: gpu[01-04],gpu07
+    /// Nodes to use: gpu[01-04],gpu07. A job gets no others; a step gets more, unless --nodes limits it
     #[arg(short = 'w', long, default_value = "", hide_default_value = true)]
     pub(super) nodelist: Hosts,
     /// Exclude these nodes
@@ -173,31 +174,10 @@ impl JobOptions {
     pub(super) fn apply(&self, spec: &mut JobSpec, known: &[Node]) -> Result<()> {
         spec.slurm = true;
         spec.group = group(self.partition.as_deref().unwrap_or_default(), known);
-        (spec.nodes, spec.ranks_per_node) = self.shape(known, &spec.group)?;
-        spec.tasks = self.ntasks.filter(|tasks| tasks % spec.nodes != 0).unwrap_or(0);
-        if let (Some(nodes), None) = (self.range()?, self.ntasks) {
-            nodes.apply(spec);
-        }
         if let Some(name) = &self.job_name {
             spec.name.clone_from(name);
         }
-        self.gpus.apply(spec)?;
-        let gpus = spec.gpus_per_node;
-        let times = |each: Option<u32>, count: u32| each.unwrap_or(0).saturating_mul(count);
-        if times(self.ntasks_per_gpu, gpus) > spec.ranks_per_node {
-            (spec.ranks_per_node, spec.tasks) = (times(self.ntasks_per_gpu, gpus), 0);
-        }
-        let ranks = spec.ranks_per_node;
-        spec.cores_per_node =
-            times(self.cpus_per_task, ranks).max(times(self.cpus_per_gpu, gpus)).max(times(self.mincpus, 1));
-        let bytes = |each: &Option<String>, count: u32| {
-            let each = each.as_deref().map(mebibytes).transpose()?.unwrap_or(0);
-            Ok::<_, anyhow::Error>(each.saturating_mul(u64::from(count) << 20))
-        };
-        spec.memory_per_node_bytes = bytes(&self.mem, 1)?
-            .max(bytes(&self.mem_per_cpu, spec.cores_per_node.max(ranks))?)
-            .max(bytes(&self.mem_per_gpu, gpus)?);
-        spec.tmp_per_node_bytes = bytes(&self.tmp, 1)?;
+        self.apply_resources(spec, known)?;
         if let Some(time) = &self.time {
             spec.time_limit_ms = time_limit_seconds(time)?.saturating_mul(1_000);
         }
@@ -236,21 +216,16 @@ impl JobOptions {
         ];
         spec.labels
             .extend(labels.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value.clone()?))));
-        let per_cpu = self.mem_per_cpu.as_deref().map(mebibytes).transpose()?.map(|size| size.to_string());
-        let variables = [
-            ("SLURM_JOB_ACCOUNT", &self.account),
-            ("SLURM_JOB_QOS", &self.qos),
-            ("SLURM_MEM_PER_CPU", &per_cpu),
-        ];
-        spec.env.extend(
-            variables.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value.clone()?))),
-        );
         spec.only_nodes.clone_from(&self.nodelist.0);
         spec.without_nodes.clone_from(&self.exclude.0);
         spec.append = self.open_mode.as_deref() == Some("append");
         spec.exclusive = self.exclusive.is_some();
         spec.hold = self.hold;
         spec.container = self.container(false)?;
+        // The steps of a job in a container need the image's variables.
+        if let Some(names) = self.exported_names().filter(|_| spec.container.is_none()) {
+            spec.env.insert("SLURM_EXPORT_ENV".into(), names);
+        }
         let escaped_dir = spec.working_directory.replace('%', "%%");
         let file = |name: &str| {
             if name.starts_with('/') { name.to_owned() } else { format!("{escaped_dir}/{name}") }
@@ -258,6 +233,68 @@ impl JobOptions {
         spec.output = self.output.as_deref().map(file).unwrap_or_default();
         spec.error = self.error.as_deref().map(file).unwrap_or_default();
         Ok(())
+    }
+
+    /// Sets the job's nodes, tasks, GPUs, CPUs and memory, and the variables that repeat its options.
+    fn apply_resources(&self, spec: &mut JobSpec, known: &[Node]) -> Result<()> {
+        let counts = self.counts(false)?;
+        if self.cpus_per_task.and(self.cpus_per_gpu).is_some() {
+            return Err(usage_error(
+                "cannot combine --cpus-per-task and --cpus-per-gpu: keep one of them".into(),
+            ));
+        }
+        self.gpus.gpu_bind.as_deref().map(|text| Binding::parse(text, counts)).transpose()?;
+        let [per_node, per_cpu, per_gpu] = self.memory.sizes()?;
+        let named = u32::try_from(self.nodelist.0.len()).unwrap_or(u32::MAX);
+        let nodes = known.iter().filter(|node| node.group == spec.group);
+        let capacities = nodes.map(|node| self.capacity(node, per_cpu, per_gpu));
+        let largest =
+            capacities.reduce(|a, b| Capacity { tasks: a.tasks.max(b.tasks), gpus: a.gpus.max(b.gpus) });
+        // Without nodes, the scheduler refuses the job and lists the partitions.
+        let shape = counts
+            .job(named, largest.unwrap_or(Capacity { tasks: u32::MAX, gpus: u32::MAX }))
+            .map_err(Usage)?;
+        if let Some((min, _)) = counts.nodes.filter(|(min, _)| *min > shape.nodes) {
+            eprintln!("ff: cannot run {0} tasks on {min} nodes; using {0}", shape.nodes);
+        }
+        let (ranks, gpus) = (shape.tasks_per_node, shape.gpus_per_node);
+        (spec.nodes, spec.most_nodes, spec.ranks_per_node) = (shape.nodes, shape.max_nodes, ranks);
+        spec.tasks = shape.tasks.filter(|tasks| tasks % shape.nodes != 0).unwrap_or(0);
+        (spec.gpus_per_node, spec.gpu_type) = (gpus, self.gpus.parse(false)?.gpu_type);
+        if gpus == 0 && (self.cpus_per_gpu.is_some() || per_gpu.is_some()) {
+            eprintln!("ff: ignoring --cpus-per-gpu and --mem-per-gpu, because the job requests no GPUs");
+        }
+        let times = |each: Option<u32>, count: u32| each.unwrap_or(0).saturating_mul(count);
+        let for_tasks = times(self.cpus_per_task, if self.overcommit { 1 } else { ranks });
+        spec.cores_per_node = for_tasks.max(times(self.cpus_per_gpu, gpus)).max(times(self.mincpus, 1));
+        let bytes = |each: Option<u64>, count: u32| each.unwrap_or(0).saturating_mul(u64::from(count) << 20);
+        spec.memory_per_node_bytes =
+            bytes(per_node, 1).max(bytes(per_cpu, spec.cores_per_node.max(ranks))).max(bytes(per_gpu, gpus));
+        spec.tmp_per_node_bytes = bytes(self.tmp.as_deref().map(mebibytes).transpose()?, 1);
+
+        let text = |count: Option<u32>| count.map(|count| count.to_string());
+        let tasks = counts.has_task_count().then(|| shape.tasks.unwrap_or(shape.nodes.saturating_mul(ranks)));
+        let variables = [
+            ("SLURM_JOB_ACCOUNT", self.account.clone()),
+            ("SLURM_JOB_QOS", self.qos.clone()),
+            ("SLURM_MEM_PER_CPU", per_cpu.map(|size| size.to_string())),
+            ("SLURM_MEM_PER_GPU", per_gpu.map(|size| size.to_string())),
+            ("SLURM_CPUS_PER_GPU", text(self.cpus_per_gpu)),
+            (CPUS_PER_TASK, text(self.cpus_per_task)),
+            (TASK_COUNT, text(tasks)),
+            ("SLURM_NTASKS_PER_NODE", text(self.ntasks_per_node)),
+            ("SLURM_NTASKS_PER_GPU", text(self.ntasks_per_gpu)),
+        ];
+        let variables = variables.into_iter().chain(self.gpus.variables());
+        spec.env.extend(variables.filter_map(|(name, value)| Some((name.to_owned(), value?))));
+        Ok(())
+    }
+
+    /// The list of `--export` if it lacks `ALL`, so that it also restricts the job's steps. The values may be secret,
+    /// and are left out.
+    fn exported_names(&self) -> Option<String> {
+        let names: Vec<&str> = self.export.split(',').filter_map(|item| item.split('=').next()).collect();
+        (!names.iter().any(|name| name.eq_ignore_ascii_case("ALL"))).then(|| names.join(","))
     }
 
     /// The container of a job or a step. A host setting that `--export` names is meant to enter it.
@@ -270,19 +307,30 @@ impl JobOptions {
         Ok(container)
     }
 
-    /// Reports the options that have no effect.
-    pub(super) fn warn(&self, tool: &str) {
-        let mut ignored = self.ignored.clone();
-        ignored.0.extend(self.mpi.as_ref().filter(|_| tool != "srun").map(|_| "mpi"));
-        ignored.0.extend(self.qos.as_ref().map(|_| "qos"));
-        ignored.0.extend(self.containers.remaps_root().then_some("container-remap-root"));
-        ignored.warn(tool);
-        self.clusters.warn(tool);
+    /// Refuses the options that are not implemented and matter.
+    pub(super) fn refuse_unsupported(&self) -> Result<()> {
+        if let Some(kind @ ("user" | "mcs")) = self.exclusive.as_deref() {
+            return Err(refusal(&format!("--exclusive={kind}"), "use --exclusive without a value"));
+        }
+        // The submitter's whole environment already contains what a login would set.
+        let matters = |name: &str| name != "get-user-env" || self.exported_names().is_some();
+        match self.ignored.refused.iter().find(|(name, _)| matters(name)) {
+            Some((name, advice)) => Err(refusal(&format!("--{name}"), advice)),
+            None => Ok(self.clusters.check()?),
+        }
     }
 
-    /// Whether the number of tasks was requested.
-    pub(super) fn has_task_count(&self) -> bool {
-        self.ntasks.or(self.ntasks_per_node).or(self.ntasks_per_gpu).is_some()
+    /// Refuses unsupported options, and reports those that have no effect.
+    pub(super) fn check(&self, tool: &str) -> Result<()> {
+        self.refuse_unsupported()?;
+        let mut ignored = self.ignored.hints.clone();
+        ignored.extend(self.mpi.as_ref().filter(|_| tool != "srun").map(|_| "mpi"));
+        ignored.extend(self.qos.as_ref().map(|_| "qos"));
+        ignored.extend(self.containers.remaps_root().then_some("container-remap-root"));
+        if !ignored.is_empty() {
+            eprintln!("{tool}: ignoring unsupported options: --{}", ignored.join(", --"));
+        }
+        Ok(())
     }
 
     /// The events of `--mail-type`.
@@ -311,52 +359,35 @@ impl JobOptions {
         self.nodes.as_ref().map(read).transpose()
     }
 
-    /// The minimum of the requested node count.
-    pub(super) fn nodes(&self) -> Result<Option<u32>> {
-        Ok(self.range()?.map(Nodes::min))
+    /// The requested numbers of nodes, tasks and GPUs.
+    pub(super) fn counts(&self, is_step: bool) -> Result<Counts> {
+        if [self.ntasks, self.ntasks_per_node, self.ntasks_per_gpu].contains(&Some(0)) {
+            let message =
+                "a job needs at least one task: adjust --ntasks, --ntasks-per-node or --ntasks-per-gpu";
+            return Err(usage_error(message.into()));
+        }
+        let limits = |range: Nodes| (range.min(), if self.use_min_nodes { range.min() } else { range.max() });
+        Ok(Counts {
+            nodes: self.range()?.map(limits),
+            tasks: self.ntasks,
+            tasks_per_node: self.ntasks_per_node,
+            tasks_per_gpu: self.ntasks_per_gpu,
+            ..self.gpus.parse(is_step)?.counts
+        })
     }
 
-    /// The number of nodes, and the largest number of tasks on one of them.
-    fn shape(&self, known: &[Node], group: &str) -> Result<(u32, u32)> {
-        let named = u32::try_from(self.nodelist.0.len()).unwrap_or(u32::MAX);
-        let Some(tasks) = self.ntasks else {
-            return Ok((self.nodes()?.unwrap_or(named.max(1)), self.ntasks_per_node.unwrap_or(1)));
+    /// The tasks and GPUs for which a node has the slots, cores and memory. The sizes are in MiB.
+    fn capacity(&self, node: &Node, memory_per_cpu: Option<u64>, memory_per_gpu: Option<u64>) -> Capacity {
+        let by_memory = |each: Option<u64>| {
+            let count = (node.memory_bytes >> 20).checked_div(each.unwrap_or(0));
+            count.and_then(|count| u32::try_from(count).ok()).unwrap_or(u32::MAX)
         };
-        if tasks == 0 || self.ntasks_per_node == Some(0) {
-            return Err(usage_error(
-                "a job needs at least one task: adjust --ntasks or --ntasks-per-node".into(),
-            ));
-        }
-        let fitting = known.iter().filter(|node| node.group == group).map(|node| self.tasks_that_fit(node));
-        let fitting = fitting.collect::<Result<Vec<_>>>()?.into_iter().max().unwrap_or(tasks).max(1);
-        let fewest = tasks.div_ceil(self.ntasks_per_node.unwrap_or(fitting));
-        let nodes = match self.range()? {
-            Some(range) => fewest.clamp(range.min(), range.max()),
-            None => fewest.max(named.min(tasks)),
-        };
-        if nodes > tasks {
-            eprintln!("ff: cannot run {tasks} tasks on {nodes} nodes; using {tasks}");
-        }
-        let nodes = nodes.min(tasks);
-        if self.ntasks_per_node.is_some() && nodes < fewest {
-            let what = format!(
-                "cannot place {tasks} tasks on {nodes} nodes: adjust --ntasks, --nodes or --ntasks-per-node"
-            );
-            return Err(usage_error(what));
-        }
-        Ok((nodes, tasks.div_ceil(nodes)))
-    }
-
-    /// The number of tasks for which a node has the slots, cores, memory and GPUs.
-    fn tasks_that_fit(&self, node: &Node) -> Result<u32> {
-        let per_cpu = self.mem_per_cpu.as_deref().map(mebibytes).transpose()?.unwrap_or(0);
-        let memory = per_cpu.saturating_mul(self.cpus_per_task.unwrap_or(1).into());
-        let by_memory = (node.memory_bytes >> 20)
-            .checked_div(memory)
-            .map(|tasks| u32::try_from(tasks).unwrap_or(u32::MAX));
-        let by_cores = node.cores.checked_div(self.cpus_per_task.unwrap_or(0));
-        let by_gpus = node.gpus.checked_div(self.gpus.per_task());
-        Ok([by_memory, by_cores, by_gpus].into_iter().flatten().fold(node.slots, u32::min))
+        let by_cores = |each: Option<u32>| node.cores.checked_div(each.unwrap_or(0)).unwrap_or(u32::MAX);
+        let memory_per_task =
+            memory_per_cpu.map(|each| each.saturating_mul(self.cpus_per_task.unwrap_or(1).into()));
+        let tasks = node.slots.min(by_cores(self.cpus_per_task)).min(by_memory(memory_per_task));
+        let tasks = if self.overcommit { u32::MAX } else { tasks };
+        Capacity { tasks, gpus: node.gpus.min(by_cores(self.cpus_per_gpu)).min(by_memory(memory_per_gpu)) }
     }
 }
 
@@ -365,22 +396,6 @@ fn group(partitions: &str, known: &[Node]) -> String {
     let is_there =
         |name: &str| known.iter().find(|node| partition(&node.group) == name).map(|node| node.group.clone());
     partitions.split(',').find_map(is_there).unwrap_or_else(|| partitions.to_owned())
-}
-
-/// Slurm's sizes: MiB unless a unit is named.
-pub(super) fn mebibytes(text: &str) -> Result<u64> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let number: Option<u64> = text[..digits].parse().ok();
-    let factor = match text[digits..].to_ascii_uppercase().trim_end_matches('B') {
-        "" | "M" => 1.0,
-        "K" => 1.0 / 1024.0,
-        "G" => 1024.0,
-        "T" => 1024.0 * 1024.0,
-        _ => return Err(usage_error(format!("invalid size {text:?}: use a form such as 4000M or 64G"))),
-    };
-    let number = number
-        .ok_or_else(|| usage_error(format!("invalid size {text:?}: use a form such as 4000M or 64G")))?;
-    Ok((number as f64 * factor).ceil() as u64)
 }
 
 /// Parses a time limit into seconds, with 0 for no limit. A bare number is minutes.
@@ -410,7 +425,8 @@ mod tests {
     fn spec(line: &str) -> Result<JobSpec, String> {
         let line = crate::slurm::parse::<Line>(format!("x {line}").split(' ')).map_err(|e| e.to_string())?;
         let mut spec = JobSpec { working_directory: "/w".into(), ..JobSpec::default() };
-        let node = Node { slots: 8, cores: 32, ..Node::default() };
+        let node = Node { slots: 8, cores: 32, gpus: 4, ..Node::default() };
+        line.options.check("sbatch").map_err(|e| e.to_string())?;
         line.options.apply(&mut spec, &[node]).map_err(|e| e.to_string())?;
         Ok(spec)
     }
@@ -427,6 +443,38 @@ mod tests {
             [(2, 2, 0), (1, 1, 0), (3, 2, 5)]
         );
         assert_eq!(shape("-n 4294967291").0, 536_870_912);
+    }
+
+    #[test]
+    fn an_unsupported_option_is_accepted_where_it_changes_nothing() {
+        let line = "-C h100 --constraint= -m block:cyclic --threads-per-core=1 --kill-on-invalid-dep=yes --get-user-env";
+        assert_eq!(spec(line).map(|spec| spec.nodes), Ok(1));
+    }
+
+    #[test]
+    fn the_gpu_type_reaches_the_job() {
+        for (line, count, gpu_type) in [
+            ("--gres=gpu:h100:2", 2, "h100"),
+            ("--gres=gpu:1g.10gb", 1, "1g.10gb"),
+            ("--gres=gres/gpu=4", 4, ""),
+            ("--gpus=a100:8", 4, "a100"),
+            ("-n 2 --gpus-per-task=l4:2", 4, "l4"),
+        ] {
+            let spec = spec(line).unwrap();
+            assert_eq!((spec.gpus_per_node, spec.gpu_type.as_str()), (count, gpu_type), "{line}");
+        }
+    }
+
+    #[test]
+    fn variables_repeat_the_options_without_exported_values() {
+        let env = spec("--gpus-per-node=a100:2 --cpus-per-gpu=3 --mem-per-gpu=1G --export=A,KEY=secret")
+            .unwrap()
+            .env;
+        let env: BTreeSet<_> = env.iter().map(|(name, value)| format!("{}={value}", &name[6..])).collect();
+        assert_eq!(
+            Vec::from_iter(env),
+            ["CPUS_PER_GPU=3", "EXPORT_ENV=A,KEY", "GPUS_PER_NODE=2", "MEM_PER_GPU=1024"]
+        );
     }
 
     #[test]
@@ -463,7 +511,7 @@ mod tests {
             .unwrap();
         assert_eq!((got.time_limit_ms, got.name.as_str(), got.append), (0, "x", true));
         let gpus = |line: &str| spec(line).map(|s| (s.gpus_per_node, s.group));
-        assert_eq!(gpus("--gres=gpu:4,tmpfs:10 -p a100,default"), Ok((4, String::new())));
+        assert_eq!(gpus("--gres=gpu:4 -p a100,default"), Ok((4, String::new())));
         assert_eq!(gpus("--gres=none -p a100"), Ok((0, "a100".into())));
         for (line, expected) in [
             ("-N 2 -n 5 --ntasks-per-node=2", "cannot place"),
@@ -478,6 +526,18 @@ mod tests {
             ("--mem=lots", "64G"),
             ("-t soon", "minutes"),
             ("--gres=fpga", "GPUs"),
+            ("--gres=gpu:4,tmpfs:10", "--tmp"),
+            ("--gres=gpu:a100:1,gpu:h100:1", "choose one"),
+            ("--gres=gpu:h100:many", "invalid number"),
+            ("--gres=gpu:2 --gpu-bind=map_gpu:1,0", "--gpu-bind"),
+            ("--cpus-per-gpu=2 -c 2", "keep one"),
+            ("--mem=1G --mem-per-cpu=1G", "keep one"),
+            ("-C h100", "--constraint is not supported"),
+            ("--deadline=now", "--deadline is not supported"),
+            ("-m cyclic", "--distribution is not supported"),
+            ("--no-kill", "--no-kill is not supported"),
+            ("--get-user-env --export=NONE", "--get-user-env is not supported"),
+            ("-M elsewhere", "the only cluster"),
         ] {
             let error = spec(line).unwrap_err();
             assert!(error.contains(expected), "{line}: {error}");

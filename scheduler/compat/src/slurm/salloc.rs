@@ -1,6 +1,8 @@
 //! `salloc`: a batch job that only waits, and a local command whose `srun` starts steps in it.
 
 use super::attached::AttachedJob;
+use super::ignored::refuse_components;
+use super::inputs;
 use super::options::JobOptions;
 use super::submit::{build_spec, test_only};
 use anyhow::{Context as _, Result, bail};
@@ -9,6 +11,9 @@ use firefly_context::Global;
 use firefly_proto::scheduler::{JobSpec, JobState, Receivers, SignalJobRequest};
 use scheduler_client::{ALLOCATION, RemoteJob, is_final, nodes, wait_until};
 use scheduler_job::TaskLayout;
+use scheduler_job::tasks::per_node_list;
+use scheduler_job::variables::TASK_COUNT;
+use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -38,8 +43,11 @@ pub(super) struct Salloc {
     command: Vec<String>,
 }
 
-pub(super) async fn salloc(args: Salloc, global: &Global) -> Result<ExitCode> {
-    args.options.warn("salloc");
+pub(super) async fn salloc(arguments: Vec<OsString>, global: &Global) -> Result<ExitCode> {
+    let args: Salloc =
+        inputs::parse_with(inputs::OF_SALLOC, &arguments, |args: &mut Salloc| &mut args.options)?;
+    refuse_components(&args.command[..args.command.len().min(1)])?;
+    args.options.check("salloc")?;
     let context = global.open()?;
     let script = ["/bin/sh", "-c", SCRIPT].map(str::to_owned).into();
     let name = args.command.first().and_then(|program| program.rsplit('/').next()).unwrap_or("interactive");
@@ -78,20 +86,28 @@ pub(super) async fn salloc(args: Salloc, global: &Global) -> Result<ExitCode> {
     }
     let spec = job.spec.clone().unwrap_or_default();
     let count = nodes::current(&job, &spec);
-    let tasks = TaskLayout::new(count, spec.ranks_per_node, spec.tasks).tasks;
+    let layout = TaskLayout::new(count, spec.ranks_per_node, spec.tasks);
     let shell = [std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".into())];
     let words = if args.command.is_empty() { &shell[..] } else { &args.command };
     let mut command = tokio::process::Command::new(&words[0]);
+    command.envs(spec.env.iter().filter(|(name, _)| name.starts_with("SLURM_")));
+    if spec.env.contains_key(TASK_COUNT) {
+        command.envs([TASK_COUNT, "SLURM_NPROCS"].map(|name| (name, layout.tasks.to_string())));
+    }
+    if let Some(directory) = &args.options.chdir {
+        command.current_dir(directory);
+    }
     for (names, value) in [
         (&[ALLOCATION, "SLURM_JOB_ID", "SLURM_JOBID"][..], id.to_string()),
         (&["SLURM_JOB_NAME"], spec.name),
         (&["SLURM_JOB_NODELIST", "SLURM_NODELIST"], remote.job.hosts().join(",")),
         (&["SLURM_JOB_NUM_NODES", "SLURM_NNODES"], count.to_string()),
-        (&["SLURM_NTASKS", "SLURM_NPROCS"], tasks.to_string()),
+        (&["SLURM_TASKS_PER_NODE"], per_node_list((0..count).map(|node| layout.tasks_on(node)))),
+        (&["SLURM_JOB_PARTITION"], super::jobs::partition(&spec.group).to_owned()),
+        (&["SLURM_CLUSTER_NAME"], super::clusters::CLUSTER.to_owned()),
     ] {
         command.envs(names.iter().map(|name| (name, &value)));
     }
-    command.envs(spec.env.iter().filter(|(name, _)| name.starts_with("SLURM_")));
     // Ctrl-C is meant for the command.
     let _interrupt = signal(SignalKind::interrupt())?;
     let status =

@@ -11,8 +11,8 @@ use std::path::Path;
 pub(super) struct Script {
     /// The number and the words of each `#SBATCH` line.
     pub(super) directives: Vec<(usize, Vec<String>)>,
-    /// The numbers of the `#SBATCH` lines after the first command, which have no effect.
-    pub(super) late_lines: Vec<usize>,
+    /// The numbers of the `#SBATCH` lines that have no effect: indented ones, and those after the first command.
+    pub(super) ignored_lines: Vec<usize>,
     pub(super) text: String,
     /// The job's command; see [`BatchCommand`].
     pub(super) command: Vec<String>,
@@ -32,7 +32,7 @@ impl Script {
             return Err("this is a program, not a script: start it with `srun` or `ff run`".into());
         }
         let text = decode(bytes).map_err(|e| e.to_string())?;
-        let (directives, late_lines) = directives(&text)?;
+        let (directives, ignored_lines) = directives(&text)?;
         let script = BatchCommand {
             text: text.trim_start().to_owned(),
             name: Some(name.to_owned()),
@@ -41,7 +41,13 @@ impl Script {
         let command = script
             .to_command()
             .ok_or("line 1: a batch script must begin with an interpreter line, such as #!/bin/bash")?;
-        Ok(Self { directives, late_lines, text: script.text, command })
+        Ok(Self { directives, ignored_lines, text: script.text, command })
+    }
+
+    /// The number of the first line with options for PBS or LSF, which Slurm would translate.
+    pub(super) fn foreign_line(&self) -> Option<usize> {
+        let is_foreign = |line: &str| ["#PBS", "#BSUB"].iter().any(|prefix| line.starts_with(prefix));
+        self.text.lines().position(is_foreign).map(|index| index + 1)
     }
 
     /// The words of all `#SBATCH` lines.
@@ -61,36 +67,45 @@ pub(super) fn is_for_slurm(path: &Path) -> bool {
     let is_file = std::fs::metadata(path).is_ok_and(|m| m.is_file() && m.len() < input::MAX_SCRIPT.0);
     let text = is_file.then(|| std::fs::read(path).ok()).flatten().and_then(|bytes| decode(&bytes).ok());
     text.is_some_and(|text| {
-        let text = text.trim_start();
-        text.starts_with("#!") && directives(text).map_or(true, |(lines, _)| !lines.is_empty())
+        text.trim_start().starts_with("#!") && directives(&text).map_or(true, |(lines, _)| !lines.is_empty())
     })
 }
 
 type Directives = (Vec<(usize, Vec<String>)>, Vec<usize>);
 
-/// The `#SBATCH` lines before the first command, and the numbers of those after it.
+/// The `#SBATCH` lines before the first command, and the numbers of those that Slurm would ignore.
 fn directives(text: &str) -> Result<Directives, String> {
-    let (mut directives, mut late_lines, mut has_commands) = (Vec::new(), Vec::new(), false);
+    let (mut directives, mut ignored_lines, mut has_commands) = (Vec::new(), Vec::new(), false);
+    let is_indented = |line: &str| line.starts_with([' ', '\t']);
+    // A pasted script may be indented as a whole.
+    let allows_indent = text.lines().find(|line| !line.trim().is_empty()).is_some_and(is_indented);
     for (number, line) in (1..).zip(text.lines()) {
+        let is_comment = is_indented(line) && !allows_indent;
         let line = line.trim_matches(|c: char| c.is_whitespace() || is_zero_width(c));
         has_commands |= !line.is_empty() && !line.starts_with('#');
         let rest = line
             .strip_prefix("#SBATCH")
+            .or_else(|| line.strip_prefix("#SLURM").filter(|rest| rest.trim_start().starts_with('-')))
             .filter(|rest| !rest.starts_with(|c: char| c.is_alphanumeric() || c == '_'));
         match rest {
-            Some(_) if has_commands => late_lines.push(number),
+            Some(_) if has_commands || is_comment => ignored_lines.push(number),
             Some(rest) => {
-                let words = words(rest).ok_or_else(|| format!("line {number}: unterminated quote"))?;
+                let words = words(rest, true).ok_or_else(|| format!("line {number}: unterminated quote"))?;
                 words
                     .iter()
                     .try_for_each(|word| check_characters(word))
                     .map_err(|e| format!("line {number}: {e}"))?;
+                if words.iter().any(|word| ["hetjob", "packjob", ":"].contains(&word.as_str())) {
+                    return Err(format!(
+                        "line {number}: heterogeneous jobs are not supported: submit one job for each component"
+                    ));
+                }
                 directives.push((number, words));
             }
             None => {}
         }
     }
-    Ok((directives, late_lines))
+    Ok((directives, ignored_lines))
 }
 
 fn is_zero_width(c: char) -> bool {
@@ -116,17 +131,20 @@ fn check_characters(word: &str) -> Result<(), String> {
     }
 }
 
-/// Splits a line into words as a shell does. `#` starts a comment.
-pub(super) fn words(line: &str) -> Option<Vec<String>> {
+/// Splits a line into words as a shell does. In an `#SBATCH` line, `#` starts a comment even within a word, and
+/// `\` escapes any character.
+pub(super) fn words(line: &str, is_directive: bool) -> Option<Vec<String>> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
-    for c in line.chars() {
+    let mut characters = line.chars();
+    while let Some(c) = characters.next() {
         match (quote, c) {
+            (_, '\\') if is_directive => word.get_or_insert_default().extend(characters.next()),
             (Some(q), _) if c == q => quote = None,
             (None, '"' | '\'') => {
                 quote = Some(c);
                 word.get_or_insert_default();
             }
-            (None, '#') if word.is_none() => break,
+            (None, '#') if is_directive || word.is_none() => break,
             (None, _) if c.is_whitespace() => words.extend(word.take()),
             _ => word.get_or_insert_default().push(c),
         }
@@ -146,7 +164,7 @@ mod tests {
         let parse = |bytes: &[u8]| Script::parse(bytes, "/d/job.sh", &["a b".into()]).unwrap();
         let plain = parse(TEXT.as_bytes());
         assert_eq!(plain.options().collect::<Vec<_>>(), ["--job-name=my job", "-N", "2"]);
-        assert_eq!(plain.late_lines, [8]);
+        assert_eq!(plain.ignored_lines, [8]);
         assert_eq!(
             parse(TEXT.replace("#SBATCH\t-N ", "#SBATCH\u{a0}-N\u{a0}").as_bytes()).directives,
             plain.directives
@@ -165,6 +183,15 @@ mod tests {
     }
 
     #[test]
+    fn comments_escapes_and_indentation_are_read_as_in_slurm() {
+        let parse = |text: &str| Script::parse(text.as_bytes(), "x", &[]).unwrap();
+        let script = parse("#!/bin/sh\n#SBATCH -J a#b\n #SBATCH -N2\n#SLURM -A c\\#d\n#PBS -l nodes=2\n");
+        assert_eq!(script.options().collect::<Vec<_>>(), ["-J", "a", "-A", "c#d"]);
+        assert_eq!((script.foreign_line(), script.ignored_lines), (Some(5), vec![3]));
+        assert_eq!(parse("  #!/bin/sh\n  #SBATCH -N2\n").options().count(), 1);
+    }
+
+    #[test]
     fn invalid_scripts_are_rejected_with_the_reason() {
         for (text, expected) in [
             (&b"echo hi"[..], "#!/bin/bash"),
@@ -174,6 +201,7 @@ mod tests {
             ("#!/bin/sh\n#SBATCH -J “a”".as_bytes(), "quotation mark"),
             ("#!/bin/sh\n#SBATCH -J a\u{200b}b".as_bytes(), "U+200B"),
             (b"#!/bin/sh\n#SBATCH -J 'a\n", "line 2"),
+            (b"#!/bin/sh\n#SBATCH hetjob\n", "heterogeneous"),
             (b"\x7fELF\0\0", "a program"),
             (b"#!/bin/sh\n# caf\xe9\n", "UTF-8"),
         ] {

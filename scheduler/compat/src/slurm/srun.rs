@@ -2,9 +2,13 @@
 
 use super::attached::AttachedJob;
 use super::environment::exported;
+use super::ignored::refuse_components;
+use super::inputs::{self, variable};
 use super::mpi::{self, MPI_TYPE};
 use super::multi_prog;
-use super::options::{JobOptions, mebibytes, time_limit_seconds};
+use super::options::{JobOptions, time_limit_seconds};
+use super::parse;
+use super::step_request;
 use super::submit::{build_spec, test_only};
 use anyhow::{Context as _, Result};
 use clap::Parser;
@@ -16,8 +20,9 @@ use scheduler_client::{
 };
 use scheduler_job::TaskLayout;
 use scheduler_job::steps::{BatchJob, Step, Want, run_with_files, session_client};
-use scheduler_job::variables::{OPEN_MODE, STEPS};
+use scheduler_job::variables::STEPS;
 use std::collections::HashMap;
+use std::ffi::OsString;
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
@@ -25,20 +30,19 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The options that apply to a job but not to a step: their ids and their names.
-const JOB_ONLY: [(&str, &str); 19] = [
+const JOB_ONLY: [(&str, &str); 18] = [
     ("account", "account"),
     ("begin", "begin"),
     ("comment", "comment"),
     ("cpus_per_gpu", "cpus-per-gpu"),
     ("dependency", "dependency"),
     ("hold", "hold"),
-    ("immediate", "immediate"),
     ("mail_type", "mail-type"),
     ("mail_user", "mail-user"),
     ("mem_per_gpu", "mem-per-gpu"),
     ("mincpus", "mincpus"),
     ("no_requeue", "no-requeue"),
-    ("ntasks_per_gpu", "ntasks-per-gpu"),
+    ("overcommit", "overcommit"),
     ("partition", "partition"),
     ("preempt_signal", "preempt-signal"),
     ("signal", "signal"),
@@ -55,16 +59,16 @@ const JOB_ONLY: [(&str, &str); 19] = [
 #[command(name = "srun")]
 pub(super) struct Srun {
     #[command(flatten)]
-    options: JobOptions,
+    pub(super) options: JobOptions,
     /// Connect task 0 to this terminal
     #[arg(long)]
     pty: bool,
     /// Prefix each output line with the task number
     #[arg(short = 'l', long)]
     label: bool,
-    /// In a script: kill all tasks when one exits with a non-zero code, not only when a signal kills one
-    #[arg(short = 'K', long, num_args = 0..=1, require_equals = true, default_missing_value = "1", default_value_t = 0)]
-    kill_on_bad_exit: u8,
+    /// Kill all tasks when one exits with a non-zero code; outside a script, that is the default without --wait
+    #[arg(short = 'K', long, num_args = 0..=1, require_equals = true, default_missing_value = "1")]
+    kill_on_bad_exit: Option<u8>,
     /// `-K1` and `-K0`: clap reads the digit as an option of its own
     #[arg(short = '1', hide = true, requires = "kill_on_bad_exit")]
     one: bool,
@@ -79,7 +83,7 @@ pub(super) struct Srun {
     /// Run a step in this running batch job of yours; add --overlap to share CPUs with its other steps
     #[arg(long, value_name = "ID")]
     jobid: Option<String>,
-    /// Cancel the job if it has not started within this time [default: 1]
+    /// Give up if the job or the step has not started within this time [default: 1]
     #[arg(short = 'I', long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
     immediate: Option<u32>,
     /// The command is a file whose lines assign programs to tasks, such as `0 server` and `1-7 worker %t`
@@ -88,11 +92,11 @@ pub(super) struct Srun {
     /// For the daemons of mpirun: share CPUs with other steps, and start no PMIx server
     #[arg(long)]
     external_launcher: bool,
-    /// Ignored
-    #[arg(short = 'W', long, hide = true)]
-    wait: Option<String>,
+    /// End the remaining tasks this long after the first one has exited; 0 means never
+    #[arg(short = 'W', long, value_name = "SECONDS")]
+    wait: Option<u32>,
     /// The command
-    #[arg(trailing_var_arg = true, required_unless_present = "mpi")]
+    #[arg(trailing_var_arg = true)]
     command: Vec<String>,
 }
 
@@ -105,13 +109,32 @@ impl Srun {
     fn uses_pmix(&self) -> Result<bool> {
         mpi::is_pmix(&self.mpi_type())
     }
+
+    fn kills_on_bad_exit(&self) -> Option<bool> {
+        self.kill_on_bad_exit.map(|value| value > 0 && !self.zero)
+    }
+
+    /// Whether a job needs something that only a step can do.
+    fn needs_step(&self) -> Result<bool> {
+        let is_bound = self.options.gpus.gpu_bind.as_ref().is_some_and(|binding| binding != "none");
+        Ok(self.uses_pmix()?
+            || self.wait.is_some()
+            || self.kills_on_bad_exit() == Some(false)
+            || is_bound
+            || self.options.counts(false)?.tasks_per_gpu.is_some())
+    }
 }
 
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok()
-}
-
-pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
+pub(super) async fn srun(arguments: Vec<OsString>, global: &Global) -> Result<ExitCode> {
+    let own_job = variable("FIREFLY_JOB_ID");
+    let named = parse::<Srun>(&arguments).unwrap_or_else(|e| e.exit()).jobid;
+    let named = named.or_else(|| variable(ALLOCATION)).or_else(|| variable("SLURM_JOB_ID"));
+    let remote = named.filter(|job| !job.is_empty() && Some(job) != own_job.as_ref());
+    let number = |name: &str| variable(name)?.parse::<u32>().ok();
+    let task = number("SLURM_PROCID").zip(number("SLURM_NTASKS")).filter(|_| own_job.is_some());
+    let is_step = remote.is_some() || variable(STEPS).is_some();
+    let lists = if is_step || task.is_some() { inputs::OF_STEP } else { inputs::OF_SRUN };
+    let mut args = inputs::parse_with(lists, &arguments, |args: &mut Srun| &mut args.options)?;
     if args.options.mpi.as_deref() == Some("list") {
         println!("{}", mpi::LIST);
         return Ok(ExitCode::SUCCESS);
@@ -121,19 +144,18 @@ pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
     }
     // A wrong type is a usage error, also without a cluster.
     mpi::check(&args.mpi_type())?;
-    let own_job = variable("FIREFLY_JOB_ID");
-    let remote =
-        args.jobid.clone().or_else(|| variable(ALLOCATION)).filter(|job| Some(job) != own_job.as_ref());
-    let number = |name: &str| variable(name)?.parse::<u32>().ok();
-    let task = number("SLURM_PROCID").zip(number("SLURM_NTASKS")).filter(|_| own_job.is_some());
-    let is_step = remote.is_some() || variable(STEPS).is_some();
+    refuse_components(&args.command)?;
     let options = &mut args.options;
-    options.ignored.0.extend(args.wait.as_ref().map(|_| "wait"));
+    options.gpus.prefer_gres();
     if is_step || task.is_some() {
+        if !is_step && (options.time.is_some() || args.wait.is_some()) {
+            let message =
+                "srun cannot apply --time or --wait in a job without a batch script: submit it with sbatch";
+            return Err(Usage(message.into()).into());
+        }
         let limits = [
             ("job_name", "job-name"),
             ("pty", "pty"),
-            ("time", "time"),
             ("mem", "mem"),
             ("mem_per_cpu", "mem-per-cpu"),
             ("cpus_per_task", "cpus-per-task"),
@@ -144,7 +166,7 @@ pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
         let unsupported = JOB_ONLY.iter().chain(limits.iter().filter(|(id, _)| is_ignored(id)));
         options
             .ignored
-            .0
+            .hints
             .extend(unsupported.filter(|(id, _)| options.given.contains(id)).map(|(_, name)| *name));
         if options.test_only {
             return Err(
@@ -152,7 +174,7 @@ pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
             );
         }
     }
-    options.warn("srun");
+    options.check("srun")?;
     if args.multi_prog {
         args.command = multi_prog::command(&args.command)?;
     }
@@ -180,22 +202,7 @@ pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
 
 async fn run_step(args: &Srun, job: &BatchJob, is_remote: bool) -> Result<ExitCode> {
     let mut step = step(args, is_remote)?;
-    let (options, hosts) = (&args.options, job.hosts());
-    let indices = |names: &[String]| {
-        let mut all = Vec::new();
-        for name in names {
-            let before = all.len();
-            all.extend((0..).zip(&hosts).filter(|(_, host)| *host == name).map(|(index, _)| index));
-            if all.len() == before {
-                return Err(Usage(format!(
-                    "node {name} is not allocated to this job, which has {}",
-                    hosts.join(",")
-                )));
-            }
-        }
-        Ok(all)
-    };
-    (step.want.only, step.want.without) = (indices(&options.nodelist.0)?, indices(&options.exclude.0)?);
+    step.want = step_request::resources(&args.options, job, step.want)?;
     let _raw = args.pty.then(Raw::enter);
     let code = job.run(step).await.map_err(|e| match e.kind() {
         std::io::ErrorKind::InvalidInput => Usage(e.to_string()).into(),
@@ -206,15 +213,15 @@ async fn run_step(args: &Srun, job: &BatchJob, is_remote: bool) -> Result<ExitCo
 
 /// Submits a job and follows it. The job is cancelled if this process ends first.
 async fn run_job(args: Srun, context: &Context) -> Result<ExitCode> {
-    let uses_pmix = args.uses_pmix()?;
+    let needs_step = args.needs_step()?;
     let mut spec = attached(build_spec(context, &args.options, args.command.clone(), None).await?, args.pty);
-    if uses_pmix {
-        run_as_step(&mut spec, &args);
+    if needs_step {
+        run_as_step(&mut spec, &args)?;
     }
     if args.options.test_only {
         return test_only("srun", context, spec).await;
     }
-    let tasks = (args.label && !uses_pmix)
+    let tasks = (args.label && !needs_step)
         .then(|| TaskLayout::new(spec.nodes.max(spec.most_nodes), spec.ranks_per_node, spec.tasks));
     let omits = [!spec.output.is_empty(), !(spec.output.is_empty() && spec.error.is_empty())];
     if omits == [true; 2] {
@@ -255,10 +262,16 @@ async fn run_job(args: Srun, context: &Context) -> Result<ExitCode> {
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
 }
 
-/// Turns a job into a batch job with one step, because only steps have connections between their nodes.
-fn run_as_step(spec: &mut JobSpec, args: &Srun) {
-    // Like any job without a script, it ends at the first failure.
-    let mut words = ["srun", "--mpi=pmix", "--kill-on-bad-exit"].map(String::from).to_vec();
+/// Turns a job into a batch job with one step. The step inherits the job's counts through its variables.
+fn run_as_step(spec: &mut JobSpec, args: &Srun) -> Result<()> {
+    // By default it ends at the first failure, like any job without a script.
+    let kills = args.kills_on_bad_exit().unwrap_or(args.wait.is_none());
+    let mut words: Vec<String> =
+        vec!["srun".into(), "--export=ALL".into(), format!("--kill-on-bad-exit={}", u8::from(kills))];
+    words.extend(args.uses_pmix()?.then(|| "--mpi=pmix".to_owned()));
+    words.extend(args.wait.map(|seconds| format!("--wait={seconds}")));
+    // This process has already applied the variables for input, output and the directory.
+    spec.env.retain(|name, _| !inputs::is_step_setting(name));
     words.extend(args.label.then(|| "--label".to_owned()));
     words.extend(args.pty.then(|| "--pty".to_owned()));
     // Only the step knows the task numbers in file names. The job still writes the step's own messages.
@@ -268,6 +281,7 @@ fn run_as_step(spec: &mut JobSpec, args: &Srun) {
     words.push("--".into());
     words.append(&mut spec.command);
     (spec.command, spec.batch) = (words, true);
+    Ok(())
 }
 
 /// As in Slurm, a cancellation or a time limit shows as the signal that ended the tasks.
@@ -277,18 +291,14 @@ fn exit_code(job: Job) -> ExitCode {
     scheduler_client::exit_code(&Job { exit_code, ..job })
 }
 
-/// The job step for an `srun`, without its nodes. `is_remote`: this process does not belong to the job.
+/// The job step for an `srun`, without its nodes, tasks and GPUs. `is_remote`: this process does not belong to the job.
 fn step(args: &Srun, is_remote: bool) -> Result<Step> {
     let options = &args.options;
     let program = args.command.first().and_then(|program| program.rsplit('/').next()).unwrap_or_default();
     let want = Want {
         name: options.job_name.clone().unwrap_or_else(|| program.to_owned()),
-        tasks: options.ntasks,
-        nodes: options.nodes()?,
-        tasks_per_node: options.ntasks_per_node,
         overlap: args.overlap || args.external_launcher,
-        gpus: options.gpus.for_step(variable)?,
-        cores_per_task: options.cpus_per_task.or_else(|| variable("SRUN_CPUS_PER_TASK")?.parse().ok()),
+        cores_per_task: options.cpus_per_task,
         ..Want::default()
     };
     // The job's own variables are always passed on.
@@ -321,14 +331,16 @@ fn step(args: &Srun, is_remote: bool) -> Result<Step> {
         env: env.into_iter().collect(),
         want,
         label: args.label,
-        kill_on_bad_exit: args.kill_on_bad_exit > 0 && !args.zero,
+        kill_on_bad_exit: args.kills_on_bad_exit() == Some(true),
+        straggler_timeout: args
+            .wait
+            .filter(|seconds| *seconds > 0)
+            .map(|seconds| Duration::from_secs(seconds.into())),
+        start_timeout: args.immediate.map(|seconds| Duration::from_secs(seconds.max(1).into())),
         input: has_input_to_forward(args.pty),
         output: options.output.clone(),
         error: options.error.clone(),
-        append: options
-            .open_mode
-            .as_ref()
-            .map_or(variable(OPEN_MODE).as_deref() == Some("a"), |mode| mode == "append"),
+        append: options.open_mode.as_deref() == Some("append"),
         time_limit: seconds.filter(|seconds| *seconds > 0).map(Duration::from_secs),
         terminal: args.pty.then_some(size),
         inherits_job_env: is_remote,
@@ -338,11 +350,8 @@ fn step(args: &Srun, is_remote: bool) -> Result<Step> {
 
 /// A step's memory limit in bytes for each node and for each task. `--mem=0` means all of the job's memory.
 fn memory_limit(options: &JobOptions, cores_per_task: Option<u64>) -> Result<Option<(u64, u64)>> {
-    let size = |text: &Option<String>| {
-        Ok::<_, anyhow::Error>(text.as_deref().map(mebibytes).transpose()?.unwrap_or(0))
-    };
-    let (per_node, per_task) =
-        (size(&options.mem)?, size(&options.mem_per_cpu)?.saturating_mul(cores_per_task.unwrap_or(1)));
+    let [per_node, per_cpu, _] = options.memory.sizes()?.map(Option::unwrap_or_default);
+    let per_task = per_cpu.saturating_mul(cores_per_task.unwrap_or(1));
     if let Some(job) = variable("SLURM_MEM_PER_NODE").and_then(|size| size.parse::<u64>().ok())
         && per_node.max(per_task) > job
     {

@@ -1,13 +1,15 @@
 //! `sbatch`, and the job specification that it shares with `srun`.
 
 use super::clusters::CLUSTER;
-use super::environment::{exported, sbatch_options, unset_in_script};
+use super::environment::{exported, unset_in_script};
 use super::hosts::{self, Names};
+use super::ignored::refuse_components;
+use super::inputs;
 use super::jobs::partition;
 use super::options::JobOptions;
 use super::script::Script;
 use super::times::date;
-use super::{all_nodes, command, parse};
+use super::{all_nodes, parse};
 use anyhow::Result;
 use clap::Parser;
 use firefly_context::{Context, Global, Usage, sentence};
@@ -42,6 +44,9 @@ pub(super) struct Sbatch {
     /// File for the script's standard input
     #[arg(short = 'i', long, value_name = "FILE")]
     input: Option<String>,
+    /// Treat `#PBS` and `#BSUB` lines as comments, instead of refusing the script
+    #[arg(long)]
+    ignore_pbs: bool,
     /// Run this shell command instead of a script
     #[arg(long, conflicts_with = "script")]
     wrap: Option<String>,
@@ -52,6 +57,8 @@ pub(super) struct Sbatch {
 
 pub(super) async fn sbatch(arguments: Vec<OsString>, global: &Global) -> Result<ExitCode> {
     let args: Sbatch = parse(&arguments).unwrap_or_else(|e| e.exit());
+    // Later words are the script's arguments.
+    refuse_components(&args.script[..args.script.len().min(1)])?;
     let line = &arguments[1..];
     let batch = match (&args.wrap, args.script.split_first()) {
         (Some(command), _) => {
@@ -68,7 +75,7 @@ pub(super) async fn sbatch(arguments: Vec<OsString>, global: &Global) -> Result<
         }
         (None, None) => BatchScript::new(Script::read("/dev/stdin".as_ref(), &[])?, "sbatch", line)?,
     };
-    batch.warn("sbatch");
+    batch.check("sbatch")?;
     let context = global.open()?;
     let mut spec = batch.spec(&context).await?;
     let args = batch.args;
@@ -149,14 +156,11 @@ impl BatchScript {
 
     /// `line` is the command line of `sbatch`. Its options are parsed last, so they win.
     fn new(script: Script, path: &str, line: &[OsString]) -> Result<Self> {
-        let lines =
-            script.directives.iter().map(|(number, words)| (format!("{path}: line {number}"), words.clone()));
-        let variables =
-            sbatch_options(&command::<Sbatch>()).into_iter().map(|(name, option)| (name, vec![option]));
         let mut words = vec![OsString::from("sbatch")];
-        for (source, options) in lines.chain(variables) {
-            let invalid =
-                |what: &str| Usage(format!("{source}: {}", what.trim_start_matches("error: ").trim_end()));
+        for (number, options) in &script.directives {
+            let invalid = |what: &str| {
+                Usage(format!("{path}: line {number}: {}", what.trim_start_matches("error: ").trim_end()))
+            };
             let own = parse::<Sbatch>(["sbatch"].into_iter().chain(options.iter().map(String::as_str)));
             // Everything after such a word would be treated as the script's arguments.
             if let Some(word) = own.map_err(|e| invalid(&e.render().to_string()))?.script.first() {
@@ -164,19 +168,40 @@ impl BatchScript {
                     invalid(&format!("{word:?} is not an option; a value with spaces needs quotes")).into()
                 );
             }
-            words.extend(options.into_iter().map(OsString::from));
+            words.extend(options.iter().map(OsString::from));
         }
-        let args = parse(words.iter().chain(line)).map_err(|e| Usage(format!("{path}: {}", e.render())))?;
+        let variables =
+            inputs::options(inputs::OF_SBATCH, inputs::variable, |args: &mut Sbatch| &mut args.options)?;
+        let variables: Vec<OsString> = variables.into_iter().map(OsString::from).collect();
+        let read = |parts: &[&[OsString]]| {
+            parse::<Sbatch>(parts.concat()).map_err(|e| Usage(format!("{path}: {}", e.render())))
+        };
+        let mut args = read(&[&words, &variables, line])?;
+        for source in [&variables, line] {
+            args.options.memory.override_with(&read(&[&words[..1], source])?.options.memory);
+        }
         Ok(Self { path: path.to_owned(), script, args: Box::new(args) })
     }
 
-    /// Reports the options that have no effect.
-    fn warn(&self, tool: &str) {
-        self.args.options.warn(tool);
-        // Scripts that write other scripts have such lines on purpose, so this is not an error.
-        if let Some(first) = self.script.late_lines.first() {
-            eprintln!("{tool}: {}: line {first}: ignoring #SBATCH lines after the first command", self.path);
+    /// Refuses what is not supported, and reports the options and lines that have no effect.
+    fn check(&self, tool: &str) -> Result<()> {
+        let path = &self.path;
+        if let Some(line) =
+            self.script.foreign_line().filter(|_| !self.args.ignore_pbs && self.args.wrap.is_none())
+        {
+            return Err(Usage(format!(
+                "{path}: line {line}: #PBS and #BSUB lines are not supported: use #SBATCH lines, or add --ignore-pbs"
+            ))
+            .into());
         }
+        self.args.options.check(tool)?;
+        // Scripts that write other scripts have such lines on purpose, so this is not an error.
+        if let Some(first) = self.script.ignored_lines.first() {
+            eprintln!(
+                "{tool}: {path}: line {first}: ignoring #SBATCH lines that are indented or follow a command"
+            );
+        }
+        Ok(())
     }
 
     /// Parses the command's first word as a batch script, if it has `#SBATCH` lines.
@@ -190,7 +215,7 @@ impl BatchScript {
         if found.args.options.test_only {
             return Err(Usage(format!("{path} has the option --test-only: check it with `sbatch`")).into());
         }
-        found.warn("ff");
+        found.check("ff")?;
         Ok(Some(found))
     }
 
@@ -199,8 +224,9 @@ impl BatchScript {
         let (options, name) = (&self.args.options, self.path.rsplit('/').next());
         let mut spec = build_spec(context, options, self.script.command.clone(), name).await?;
         spec.batch = true;
-        let unset = unset_in_script(&self.script.text, options.has_task_count());
-        spec.env.insert(variables::UNSET_VARIABLES.into(), unset.join(","));
+        let unset = unset_in_script(&self.script.text, spec.env.contains_key(variables::TASK_COUNT));
+        spec.env
+            .insert(variables::UNSET_VARIABLES.into(), [&unset[..], &variables::REPEATED].concat().join(","));
         spec.env.extend(self.args.input.clone().map(|file| (variables::INPUT_FILE.into(), file)));
         if let Some(path) = self.args.script.first() {
             spec.labels.insert("script".into(), std::path::absolute(path)?.display().to_string());
@@ -239,6 +265,7 @@ pub(super) async fn build_spec(
     }
     let mut scheduler = context.scheduler().await?;
     options.apply(&mut spec, &all_nodes(&mut scheduler).await?)?;
+    spec.env.insert(variables::UNSET_VARIABLES.into(), variables::REPEATED.join(","));
     if options.dependency.singleton {
         let request = ListJobsRequest {
             user: spec.user.clone(),

@@ -27,6 +27,12 @@ impl BatchJob {
         self.0.hosts()
     }
 
+    /// The job's number of tasks, if it has not requested one. Unknown outside the job.
+    pub fn default_tasks(&self) -> Option<u32> {
+        let Settings { layout, has_task_count, .. } = self.0.settings;
+        Some(layout.tasks).filter(|tasks| *tasks > 0 && !has_task_count)
+    }
+
     /// Runs a step, and returns the highest exit code of its tasks.
     pub async fn run(&self, step: Step) -> io::Result<i32> {
         client::run_step(self.0.clone(), step).await

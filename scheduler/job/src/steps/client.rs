@@ -53,6 +53,10 @@ pub struct Step {
     /// Whether to append to these files.
     pub append: bool,
     pub time_limit: Option<Duration>,
+    /// How long the other tasks may run after the first one has exited.
+    pub straggler_timeout: Option<Duration>,
+    /// How long the step may wait for the job's CPUs and GPUs.
+    pub start_timeout: Option<Duration>,
     /// Gives task 0 a terminal. The function returns its current rows and columns.
     pub terminal: Option<fn() -> (u32, u32)>,
     /// Whether the tasks also get the job's variables.
@@ -85,8 +89,15 @@ pub(super) async fn run_step(mut context: JobContext, mut step: Step) -> io::Res
         io::Error::new(e.kind(), format!("cannot connect to the job's batch script at {}: {e}", context.hub))
     })?;
     wire::write(&mut hub, &Message::Ask(step.want.clone()).into()).await?;
+    let deadline = Instant::now() + step.start_timeout.unwrap_or_default();
     let granted = loop {
-        match wire::read(&mut hub).await? {
+        let reply = tokio::select! {
+            reply = wire::read(&mut hub) => reply?,
+            () = sleep_until(deadline), if step.start_timeout.is_some() => {
+                return Err(io::Error::other("cannot start the step in time: add --overlap, or leave out --immediate"));
+            }
+        };
+        match reply {
             Some(Frame::Message(message)) => match *message {
                 Message::Granted(granted) => break granted,
                 Message::Waits(why) => firefly_types::eprintln!("srun: waiting: {why}"),
@@ -106,8 +117,9 @@ pub(super) async fn run_step(mut context: JobContext, mut step: Step) -> io::Res
     context.own.retain(|name, _| name == "FIREFLY_JOB_ID");
     // A task of its own, because a frame must not be cancelled half read.
     let (requested, signals) = mpsc::channel(8);
+    let (mut from_hub, mut to_hub) = tokio::io::split(hub);
     let listener = tokio::spawn(async move {
-        while let Ok(Some(Frame::Message(message))) = wire::read(&mut hub).await {
+        while let Ok(Some(Frame::Message(message))) = wire::read(&mut from_hub).await {
             if let Message::Signal(number) = *message {
                 let _ = requested.send(number).await;
             }
@@ -115,6 +127,10 @@ pub(super) async fn run_step(mut context: JobContext, mut step: Step) -> io::Res
     });
     let result = follow(&step, &granted, env, &context, &mut console, Signals::new(signals)?).await;
     listener.abort();
+    if let Ok(code) = result {
+        // This fails only if the job has ended.
+        let _ = wire::write(&mut to_hub, &Message::Ended(Ended { code, ..Ended::default() }).into()).await;
+    }
     match result {
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(BROKEN_PIPE),
         other => other,
@@ -191,6 +207,7 @@ async fn follow(
     let mut memory = vec![0_u64; count];
     let id = format!("{}.{}", context.own.get("FIREFLY_JOB_ID").map_or("", String::as_str), granted.step);
     let mut timer = step.time_limit.and_then(|limit| Instant::now().checked_add(limit));
+    let mut straggler_deadline = None;
     let mut partial = tokio::time::interval(LineBuffer::STALE_INTERVAL);
     partial.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while ended.contains(&false) {
@@ -269,6 +286,11 @@ async fn follow(
                 }
                 None
             }
+            () = sleep_until(straggler_deadline.unwrap_or_else(Instant::now)), if straggler_deadline.is_some() && !ending => {
+                firefly_types::eprintln!("srun: the time of --wait has passed; terminating the remaining processes");
+                (timer, lowest, ending) = (terminate(), 1, true);
+                None
+            }
             Failure { cause, code } = serve_pmix(&mut pmix) => {
                 if !ending {
                     firefly_types::eprintln!("srun: {cause}; terminating the other processes");
@@ -285,6 +307,9 @@ async fn follow(
         };
         if let Some((servers, (task, _))) = pmix.as_ref().zip(end.as_ref()) {
             servers.note_exit(u32::try_from(*task).unwrap_or(0));
+        }
+        if end.is_some() && straggler_deadline.is_none() {
+            straggler_deadline = step.straggler_timeout.map(|timeout| Instant::now() + timeout);
         }
         let Some((task, end)) = end.filter(|(_, end)| end.code != 0) else { continue };
         if ending {

@@ -21,6 +21,9 @@ pub struct Settings {
     pub master_address: String,
     /// The rendezvous variables that the submitter has set.
     pub exported: Vec<String>,
+    /// Whether the job's options determine its number of tasks, which its steps then inherit.
+    #[serde(default)]
+    pub has_task_count: bool,
 }
 
 /// A batch job's layout and this rank's position in it, read from the environment.

@@ -36,6 +36,8 @@ pub enum StepGpus {
     PerTask(u32),
     /// This number for each task, shared by the tasks on a node.
     PerTaskShared(u32),
+    /// This number of consecutive tasks on a node share one GPU.
+    TasksPerGpu(u32),
     /// The tasks on each node share this number.
     PerNode(u32),
     /// This number in total, divided evenly among the step's nodes.

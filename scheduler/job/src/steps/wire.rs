@@ -49,7 +49,7 @@ pub enum Message {
     Read(u64),
     /// Host to `srun`: the bytes of memory in use, if `Run.reports_memory` is set.
     Memory(u64),
-    /// Host to `srun`: the exit status. This is the last frame.
+    /// Host to `srun`, and `srun` to hub: the exit status of the task or the step. This is the last frame.
     Ended(Ended),
     /// Hub to host: the script has ended.
     Over,

@@ -46,6 +46,7 @@ pub(super) fn job(row: &JobRow) -> Vec<String> {
             job.restarts,
             u8::from(spec.batch)
         ),
+        format!("DerivedExitCode={}", row.derived_exit_code()),
         format!("RunTime={} TimeLimit={}", full_span(row.seconds()), row.limit_text()),
         format!(
             "SubmitTime={} EligibleTime={}",

@@ -76,6 +76,10 @@ pub(super) async fn show(words: &[&str], args: &Scontrol, global: &Global) -> Re
         let nodes = all_nodes(&mut global.open()?.scheduler().await?).await?;
         let names = Names::new(&nodes);
         let nodes = match name {
+            // A job calls its first node on a shared host by the host's name.
+            Some(host) if nodes.iter().any(|node| node.host == host) => {
+                nodes.iter().filter(|node| node.host == host).collect()
+            }
             Some(list) => named_nodes(list, &nodes, &names)?,
             None => nodes.iter().collect(),
         };

@@ -1,0 +1,82 @@
+//! The nodes, tasks and GPUs that an `srun` requests from its job.
+
+use super::gpus::Binding;
+use super::inputs::{inherited, variable};
+use super::options::JobOptions;
+use anyhow::Result;
+use firefly_context::Usage;
+use scheduler_job::steps::{BatchJob, StepGpus, Want};
+use scheduler_job::variables::GPU_BIND;
+
+/// Completes `want` from the step's options and the variables that it inherits.
+pub(super) fn resources(options: &JobOptions, job: &BatchJob, want: Want) -> Result<Want> {
+    let hosts = job.hosts();
+    let (mut only, without) = (indices(&options.nodelist.0, &hosts)?, indices(&options.exclude.0, &hosts)?);
+    let allowed: Vec<u32> = (0..).take(hosts.len()).filter(|node| !without.contains(node)).collect();
+    let job_nodes = u32::try_from(allowed.len()).unwrap_or(u32::MAX);
+    let (own, mut inherited) = (options.counts(true)?, inherited(variable, job.default_tasks())?);
+    // Without a node count, a step can use whichever nodes other steps leave free.
+    inherited.nodes = inherited.nodes.filter(|(nodes, _)| *nodes < job_nodes);
+    if !without.is_empty() && own.nodes.is_none() {
+        (inherited.tasks, inherited.gpus) = (None, None);
+    }
+    let on_node = |name: &str| variable(name)?.parse::<u32>().ok();
+    // As in Slurm, --cpus-per-task without a number of tasks fills the job's CPUs.
+    let filling = on_node("SLURM_CPUS_ON_NODE").and_then(|cpus| cpus.checked_div(options.cpus_per_task?));
+    if inherited.tasks_per_node <= Some(1) && without.is_empty() {
+        inherited.tasks_per_node = inherited.tasks_per_node.max(filling.filter(|tasks| *tasks > 1));
+    }
+    let job_gpus = on_node("SLURM_GPUS_ON_NODE");
+    let (counts, gpus) = own.step(inherited, job_nodes, job_gpus).map_err(Usage)?;
+    if let Some(tasks) = inherited.tasks.filter(|tasks| own.tasks.is_none() && counts.tasks != Some(*tasks)) {
+        eprintln!(
+            "srun: warning: the step's options override the job's {tasks} tasks, which Slurm 22.05 would run"
+        );
+    }
+    let nodes = counts.nodes.map(|(nodes, _)| nodes);
+    let used_nodes = nodes.unwrap_or(job_nodes).min(counts.tasks.unwrap_or(u32::MAX));
+    if !only.is_empty() {
+        // As in Slurm, the list names nodes that the step must have, and does not limit it to them.
+        let others: Vec<u32> = allowed.into_iter().filter(|node| !only.contains(node)).collect();
+        only.extend(others.into_iter().take((used_nodes as usize).saturating_sub(only.len())));
+    }
+    let binding = options.gpus.gpu_bind.clone().or_else(|| variable(GPU_BIND));
+    let ratios = if own.gpus_per_task.or(own.tasks_per_gpu).is_some() { own } else { inherited };
+    let shares_nodes = counts.tasks.map_or(counts.tasks_per_node > Some(1), |tasks| tasks > used_nodes);
+    let gpus = match (binding.map(|text| Binding::parse(&text, ratios)).transpose()?, gpus) {
+        (Some(Binding::None), Some(StepGpus::PerTask(each))) => Some(StepGpus::PerTaskShared(each)),
+        (Some(Binding::None), Some(StepGpus::TasksPerGpu(_))) => counts.gpus_per_node.map(StepGpus::PerNode),
+        (_, Some(StepGpus::PerNode(0))) => gpus,
+        // Slurm does not bind the only task on a node.
+        (Some(Binding::Single(tasks)), _) if shares_nodes => Some(StepGpus::TasksPerGpu(tasks)),
+        (Some(Binding::PerTask(each)), _) if shares_nodes => Some(StepGpus::PerTask(each)),
+        _ => gpus,
+    };
+    Ok(Want {
+        tasks: counts.tasks,
+        nodes,
+        tasks_per_node: counts.tasks_per_node,
+        gpus,
+        only,
+        without,
+        ..want
+    })
+}
+
+/// The positions of named nodes among the job's `hosts`.
+fn indices(names: &[String], hosts: &[&str]) -> Result<Vec<u32>, Usage> {
+    let mut all = Vec::new();
+    for name in names {
+        let before = all.len();
+        all.extend((0..).zip(hosts).filter(|(_, host)| *host == name).map(|(index, _)| index));
+        if all.len() == before {
+            return Err(Usage(format!(
+                "node {name} is not allocated to this job, which has {}",
+                hosts.join(",")
+            )));
+        }
+    }
+    all.sort_unstable();
+    all.dedup();
+    Ok(all)
+}
