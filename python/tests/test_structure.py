@@ -62,7 +62,7 @@ MAX_CYCLE_FILES = {
     "net/tls": 2,
     "reduce": 24,
     "scheduler/client": 2,
-    "scheduler/compat": 17,
+    "scheduler/compat": 3,
     "scheduler/server": 16,
     "scheduler/sim": 2,
     "sim": 11,

@@ -1,10 +1,11 @@
 //! Fuzzing entry points for batch scripts and the values of Slurm's options.
 
 use super::hosts::{self, Hosts};
+use super::parsing::parse;
 use super::script::Script;
 use super::signals::Warning;
 use super::submit::{Sbatch, array};
-use super::{parse, times};
+use super::times;
 use firefly_proto::scheduler::{JobSpec, Node};
 use firefly_types::fuzzing::{Decoder, round_trip};
 use firefly_types::units::clock;

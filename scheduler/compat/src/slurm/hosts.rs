@@ -1,6 +1,8 @@
 //! Slurm's host lists: `gpu[01-04,07],login`.
 
-use firefly_proto::scheduler::Node;
+use firefly_context::{Authenticated, sentence};
+use firefly_proto::scheduler::scheduler_client::SchedulerClient;
+use firefly_proto::scheduler::{ListNodesRequest, Node};
 use firefly_types::NodeId;
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -91,6 +93,10 @@ pub(super) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
         _ => format!("{stem}[{}]", ranges.iter().map(range).collect::<Vec<_>>().join(",")),
     };
     stems.into_iter().map(item).collect::<Vec<_>>().join(",")
+}
+
+pub(super) async fn all_nodes(scheduler: &mut SchedulerClient<Authenticated>) -> anyhow::Result<Vec<Node>> {
+    Ok(scheduler.list_nodes(ListNodesRequest {}).await.map_err(|s| sentence(&s))?.into_inner().nodes)
 }
 
 /// Node names in Slurm's commands: host names, or node IDs if several nodes share a host.

@@ -5,7 +5,7 @@
 
 use super::clusters::CLUSTER;
 use super::options::JobOptions;
-use super::parse;
+use super::parsing::parse;
 use super::shape::Counts;
 use anyhow::Result;
 use clap::Parser;

@@ -1,7 +1,6 @@
 //! Job IDs, states and filters of Slurm's commands.
 
-use super::all_nodes;
-use super::hosts::{self, Hosts, Names};
+use super::hosts::{self, Hosts, Names, all_nodes};
 use anyhow::Result;
 use firefly_context::visit_jobs;
 use firefly_context::{Authenticated, caller, sentence};

@@ -20,6 +20,7 @@ mod memory;
 mod mpi;
 mod multi_prog;
 mod options;
+mod parsing;
 mod sacct;
 mod salloc;
 mod scancel;
@@ -36,10 +37,8 @@ mod submit;
 mod times;
 
 use anyhow::Result;
-use clap::Parser;
-use firefly_context::{Authenticated, Global, sentence};
-use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use firefly_proto::scheduler::{ListNodesRequest, Node};
+use firefly_context::Global;
+use parsing::{command, parse};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -145,15 +144,6 @@ pub async fn run(tool: Tool, state: Option<PathBuf>, arguments: Vec<OsString>) -
     }
 }
 
-/// Parses options as Slurm does: a prefix of the name is enough, and the last of repeated options wins.
-fn parse<T: Parser>(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<T, clap::Error> {
-    T::from_arg_matches(&command::<T>().try_get_matches_from(arguments)?)
-}
-
-fn command<T: Parser>() -> clap::Command {
-    T::command().version(env!("CARGO_PKG_VERSION")).infer_long_args(true).args_override_self(true)
-}
-
 /// The parsers of all Slurm commands, for the CLI reference and the test of the manual's examples.
 pub fn commands() -> impl Iterator<Item = clap::Command> {
     Tool::ALL.into_iter().map(|tool| match tool {
@@ -168,10 +158,6 @@ pub fn commands() -> impl Iterator<Item = clap::Command> {
         Tool::Salloc => command::<salloc::Salloc>(),
         Tool::Sshare => command::<accounts::Sshare>(),
     })
-}
-
-async fn all_nodes(scheduler: &mut SchedulerClient<Authenticated>) -> Result<Vec<Node>> {
-    Ok(scheduler.list_nodes(ListNodesRequest {}).await.map_err(|s| sentence(&s))?.into_inner().nodes)
 }
 
 #[cfg(test)]

@@ -423,7 +423,8 @@ mod tests {
     }
 
     fn spec(line: &str) -> Result<JobSpec, String> {
-        let line = crate::slurm::parse::<Line>(format!("x {line}").split(' ')).map_err(|e| e.to_string())?;
+        let line = crate::slurm::parsing::parse::<Line>(format!("x {line}").split(' '))
+            .map_err(|e| e.to_string())?;
         let mut spec = JobSpec { working_directory: "/w".into(), ..JobSpec::default() };
         let node = Node { slots: 8, cores: 32, gpus: 4, ..Node::default() };
         line.options.check("sbatch").map_err(|e| e.to_string())?;

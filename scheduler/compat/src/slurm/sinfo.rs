@@ -2,9 +2,9 @@
 
 use super::clusters::Clusters;
 use super::columns::{Columns, Field, legend};
-use super::hosts::{self, Hosts, Names};
+use super::hosts::{self, Hosts, Names, all_nodes};
 use super::jobs::partition;
-use super::{all_nodes, json};
+use super::json;
 use anyhow::Result;
 use clap::Parser;
 use firefly_context::Global;

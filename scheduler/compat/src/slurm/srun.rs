@@ -7,7 +7,7 @@ use super::inputs::{self, variable};
 use super::mpi::{self, MPI_TYPE};
 use super::multi_prog;
 use super::options::{JobOptions, time_limit_seconds};
-use super::parse;
+use super::parsing::parse;
 use super::step_request;
 use super::submit::{build_spec, test_only};
 use anyhow::{Context as _, Result};

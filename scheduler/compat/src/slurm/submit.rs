@@ -2,14 +2,14 @@
 
 use super::clusters::CLUSTER;
 use super::environment::{exported, unset_in_script};
-use super::hosts::{self, Names};
+use super::hosts::{self, Names, all_nodes};
 use super::ignored::refuse_components;
 use super::inputs;
 use super::jobs::partition;
 use super::options::JobOptions;
+use super::parsing::parse;
 use super::script::Script;
 use super::times::date;
-use super::{all_nodes, parse};
 use anyhow::Result;
 use clap::Parser;
 use firefly_context::{Context, Global, Usage, sentence};

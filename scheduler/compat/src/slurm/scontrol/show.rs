@@ -2,9 +2,9 @@
 
 use super::{Scontrol, job_name, records, unsupported};
 use crate::slurm::clusters::CLUSTER;
-use crate::slurm::hosts::{self, Hosts, Names};
+use crate::slurm::hosts::{self, Hosts, Names, all_nodes};
 use crate::slurm::jobs::{Filter, JobRow, group_pending, partition, report_unknown_job};
-use crate::slurm::{all_nodes, json, steps, times};
+use crate::slurm::{json, steps, times};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Global, Usage, sentence};
 use firefly_proto::scheduler::{GetJobRequest, Node};

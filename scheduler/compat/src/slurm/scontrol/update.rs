@@ -3,9 +3,9 @@
 use super::job_name;
 use super::show::named_nodes;
 use crate::slurm::dependencies::Dependencies;
-use crate::slurm::hosts::Names;
+use crate::slurm::hosts::{Names, all_nodes};
 use crate::slurm::options::time_limit_seconds;
-use crate::slurm::{all_nodes, times};
+use crate::slurm::times;
 use anyhow::Result;
 use firefly_context::{Global, Usage, sentence};
 use firefly_proto::scheduler::{
