@@ -24,7 +24,7 @@
 #   deploy/setup.sh servers  an S3 server, rclone and etcd, in .cache          (half a minute)
 #   deploy/setup.sh containers  OCI runtimes and image tools; a registry and sshd, unpacked in .cache (half a minute)
 #   deploy/setup.sh notebooks  JupyterLab and TensorBoard, in .cache           (a minute)
-#   deploy/setup.sh page     Chromium, Node.js and, in .cache, what drives them (a minute)
+#   deploy/setup.sh page     Chromium and, in .cache, what drives it; needs Node.js 26 (a minute)
 #   deploy/setup.sh rdma     what the virtual machines of tests/rdma-vm need   (half a minute)
 #   deploy/setup.sh kubernetes  Kubernetes, containerd and network plugins, in .cache (a minute)
 #   deploy/setup.sh systemd  a minimal Debian with systemd, in .cache          (a minute)
@@ -399,8 +399,7 @@ for part in "$@"; do
             ;;
         page)
             need chromium chromium
-            need node nodejs
-            need npm npm
+            command -v npm >/dev/null 2>&1 || die "there is no npm: install Node.js 26 (https://nodejs.org), then run this again"
             install_missing
             # npm writes the second when it is done.
             if ! cmp -s tests/page/package-lock.json .cache/page/package-lock.json ||
@@ -408,7 +407,7 @@ for part in "$@"; do
                 say "fetching axe-core, lighthouse and what drives the browser into .cache/page"
                 mkdir -p .cache/page
                 cp tests/page/package.json tests/page/package-lock.json .cache/page
-                npm ci --prefix .cache/page --ignore-scripts --no-audit --no-fund --silent
+                npm ci --prefix .cache/page --engine-strict --ignore-scripts --no-audit --no-fund --loglevel error
             fi
             ;;
         checks)

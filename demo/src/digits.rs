@@ -128,7 +128,12 @@ pub fn read_held_out(dir: &Path) -> Result<Vec<Sample>> {
     ensure!(&header[..8] == MAGIC, "{} is not a packed digits file", path.display());
     let count = u64::from_le_bytes(header[8..].try_into().expect("eight bytes"));
     ensure!(body.len() as u64 == count * SAMPLE_BYTES as u64, "{} is truncated", path.display());
-    body.chunks_exact(SAMPLE_BYTES).step_by(HOLD_OUT).map(Sample::from_bytes).collect()
+    body.as_chunks::<SAMPLE_BYTES>()
+        .0
+        .iter()
+        .step_by(HOLD_OUT)
+        .map(|bytes| Sample::from_bytes(bytes))
+        .collect()
 }
 
 /// The training samples' files, sorted, so that every rank sees the same order.

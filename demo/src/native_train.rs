@@ -123,10 +123,7 @@ impl Model {
         ensure!(crc32c::crc32c(body).to_le_bytes() == crc, "{} is corrupt", path.display());
         ensure!(&body[..8] == MAGIC, "{} is not a checkpoint of this model", path.display());
         let epoch = u32::from_le_bytes(body[8..12].try_into().expect("four bytes"));
-        let values: Vec<f32> = body[12..]
-            .chunks_exact(4)
-            .map(|c| f32::from_le_bytes(c.try_into().expect("four bytes")))
-            .collect();
+        let values: Vec<f32> = body[12..].as_chunks::<4>().0.iter().map(|c| f32::from_le_bytes(*c)).collect();
         let (weights, velocity) = values.split_at(PARAMETERS);
         Ok(Some(Self { epoch, weights: weights.to_vec(), velocity: velocity.to_vec() }))
     }
@@ -191,7 +188,7 @@ fn train(args: &NativeTrainArgs, comm: &mut Communicator) -> Result<()> {
         order.shuffle(&mut rand_chacha::ChaCha8Rng::seed_from_u64(u64::from(model.epoch)));
         let started = Instant::now();
         let mut loss = 0.0;
-        for batch in order.chunks_exact(GLOBAL_BATCH) {
+        for batch in order.as_chunks::<GLOBAL_BATCH>().0 {
             // The gradient, and the loss behind it, in one allreduce.
             let mut gradient = vec![0.0f32; PARAMETERS + 1];
             for &index in batch.iter().skip(rank).step_by(world) {

@@ -166,7 +166,7 @@ const RECORD: usize = 5 * 8 + 8 + 2 + WHY;
 
 fn encode(numbers: [f64; 5], transport: &str, why: &str) -> [u8; RECORD] {
     let mut out = [0; RECORD];
-    for (slot, n) in out.chunks_exact_mut(8).zip(numbers) {
+    for (slot, n) in out.as_chunks_mut::<8>().0.iter_mut().zip(numbers) {
         slot.copy_from_slice(&n.to_le_bytes());
     }
     let transport = &transport.as_bytes()[..transport.len().min(8)];

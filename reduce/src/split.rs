@@ -170,7 +170,8 @@ impl Exchange<'_> {
         entry[4..4 + k].copy_from_slice(key.as_bytes());
         entry[4 + k..4 + k + v].copy_from_slice(value);
         let all = self.parent.exchange(&entry, self.timeout)?;
-        *self.entries.borrow_mut() = Some(all.chunks_exact(ENTRY).filter_map(decode).collect());
+        *self.entries.borrow_mut() =
+            Some(all.as_chunks::<ENTRY>().0.iter().filter_map(|entry| decode(entry)).collect());
         Ok(())
     }
 

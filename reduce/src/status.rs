@@ -59,10 +59,9 @@ impl Page {
         self.turn += 2;
         words[TURN_WORD].store(self.turn - 1, Ordering::Relaxed);
         fence(Ordering::Release);
-        for (i, (word, bytes)) in words.iter().zip(status.encode(self.turn).chunks_exact(8)).enumerate() {
+        for (i, (word, bytes)) in words.iter().zip(status.encode(self.turn).as_chunks().0).enumerate() {
             if i != TURN_WORD {
-                let bytes = bytes.try_into().expect("chunks of eight");
-                word.store(u64::from_le_bytes(bytes), Ordering::Relaxed);
+                word.store(u64::from_le_bytes(*bytes), Ordering::Relaxed);
             }
         }
         words[TURN_WORD].store(self.turn, Ordering::Release);

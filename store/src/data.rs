@@ -8,7 +8,7 @@ use crate::StoreError;
 use crate::txn::Snapshot;
 use crate::writes::Written;
 use firefly_types::lock;
-use redb::{Database, ReadOnlyTable, ReadableDatabase, TableDefinition, WriteTransaction};
+use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
@@ -95,7 +95,7 @@ impl Frozen {
         mut take: impl FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
         let wrong = |e| StoreError::engine("reading", e);
-        let mut tree = self.layers.tree.range::<&[u8]>((from, to)).map_err(wrong)?;
+        let mut tree = self.layers.tree.range((from, to)).map_err(wrong)?;
         let mut stored = tree.next().transpose().map_err(wrong)?;
         let mut recent = self.first_recent(from, to);
         loop {

@@ -5,7 +5,7 @@
 
 use crate::log::disk::{Disk, DiskFile};
 use rand::{Rng, RngExt};
-use redb::{Database, StorageBackend};
+use redb::{BackendError, Database, StorageBackend};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -345,27 +345,27 @@ impl LossyBackend {
 }
 
 impl StorageBackend for LossyBackend {
-    fn len(&self) -> io::Result<u64> {
-        self.read_with(|bytes| Ok(bytes.len() as u64))
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.read_with(|bytes| Ok(bytes.len() as u64))?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.read_with(|bytes| {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.read_with(|bytes| {
             let from = bytes.get(offset as usize..).and_then(|b| b.get(..out.len()));
             out.copy_from_slice(from.ok_or(io::ErrorKind::UnexpectedEof)?);
             Ok(())
-        })
+        })?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.write(DATABASE, |_| Change::SetLen(len as usize))
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.0.write(DATABASE, |_| Change::SetLen(len as usize))?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync(DATABASE)
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.0.sync(DATABASE)?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write(DATABASE, |_| Change::Write(offset as usize, data.to_vec()))
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.0.write(DATABASE, |_| Change::Write(offset as usize, data.to_vec()))?)
     }
 }

@@ -13,7 +13,7 @@ use crate::txn::Pairs;
 use crate::window::Window;
 use crate::writes::Writes;
 use crate::{StoreError, log::disk::Disk};
-use redb::{Database, Durability, ReadableDatabase, TableDefinition, WriteTransaction};
+use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use std::sync::Arc;
 
 const NUMBERS: TableDefinition<&str, u64> = TableDefinition::new("numbers");

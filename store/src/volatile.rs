@@ -4,7 +4,7 @@
 
 use crate::log::disk::{Disk, DiskFile, RealDisk};
 use redb::backends::FileBackend;
-use redb::{Database, StorageBackend};
+use redb::{BackendError, Database, StorageBackend};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -44,7 +44,7 @@ impl Disk for VolatileDisk {
         // Made and recovered as ever, and closed again.
         drop(self.0.database(cache_bytes)?);
         let file = std::fs::OpenOptions::new().read(true).write(true).open(self.0.database_path());
-        let backend = VolatileBackend::new(FileBackend::new(file.map_err(redb::StorageError::from)?)?)
+        let backend = VolatileBackend::new(FileBackend::new(file.map_err(redb::StorageError::from)?))
             .map_err(redb::StorageError::from)?;
         Database::builder().set_cache_size(cache_bytes).create_with_backend(backend)
     }
@@ -114,31 +114,32 @@ impl VolatileBackend {
 }
 
 impl StorageBackend for VolatileBackend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.memory().bytes.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let memory = self.memory();
         let from = memory.bytes.get(offset as usize..).and_then(|b| b.get(..out.len()));
-        out.copy_from_slice(from.ok_or(io::ErrorKind::UnexpectedEof)?);
+        out.copy_from_slice(from.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.memory().bytes.resize(len as usize, 0);
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let (memory, at) = (&mut *self.memory(), offset as usize);
-        let to = memory.bytes.get_mut(at..at + data.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let to =
+            memory.bytes.get_mut(at..at + data.len()).ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
         to.copy_from_slice(data);
         memory.changed.extend(at / PAGE..(at + data.len()).div_ceil(PAGE));
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let memory = &mut *self.memory();
         self.file.set_len(memory.bytes.len() as u64)?;
         for page in std::mem::take(&mut memory.changed) {
@@ -150,7 +151,7 @@ impl StorageBackend for VolatileBackend {
         self.file.sync_data()
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
     }
 }

@@ -186,7 +186,9 @@ pub fn decode(bytes: &[u8]) -> Option<Lane> {
         return None;
     }
     let mut events: Vec<(u64, Event)> = records
-        .chunks_exact(BYTES)
+        .as_chunks::<BYTES>()
+        .0
+        .iter()
         .map(|r| {
             let event = Event {
                 name: name(&r[32..]),

@@ -71,7 +71,7 @@ impl Sessions {
     /// Lets the job's user connect.
     pub(super) fn admit(&self, prepare: &Prepare) {
         let path = files::of_user(&self.rank_dir).join("control").join(SOCKET);
-        let uid = Some(prepare.uid).filter(|_| !prepare.user.is_empty());
+        let uid = (!prepare.user.is_empty()).then_some(prepare.uid);
         // After a failure, steps in containers report that they cannot connect.
         let _ = std::os::unix::fs::chown(path, uid, None);
     }

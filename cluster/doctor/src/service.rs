@@ -176,7 +176,7 @@ struct Run<'a> {
 impl<'a> Run<'a> {
     fn start(service: &'a Service, ticket: Ticket) -> Self {
         lock(&service.tickets).push(ticket);
-        let ip = Some(service.listen.ip()).filter(|_| service.host.plan.agent);
+        let ip = service.host.plan.agent.then_some(service.listen.ip());
         let rendezvous = ip.and_then(|_| JobPort::listen().ok());
         let ephemeral =
             ip.and_then(|ip| std::net::TcpListener::bind((ip, 0)).and_then(with_max_backlog).ok());

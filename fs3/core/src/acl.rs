@@ -60,7 +60,7 @@ impl Acl {
         {
             return None;
         }
-        let entry = |bytes: &[u8]| {
+        let entry = |bytes: &[u8; 8]| {
             let number = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
             let tag = TAGS.into_iter().find(|tag| *tag as u16 == number(0))?;
             let id = u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]);
@@ -75,7 +75,7 @@ impl Acl {
                 id,
             })
         };
-        let acl = Self(entries.chunks_exact(8).map(entry).collect::<Option<_>>()?);
+        let acl = Self(entries.as_chunks::<8>().0.iter().map(entry).collect::<Option<_>>()?);
         acl.is_valid().then_some(acl)
     }
 

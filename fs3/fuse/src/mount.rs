@@ -190,11 +190,14 @@ impl SimulatedMount {
     pub fn new(
         fs: Arc<Fs3>,
         options: MountOptions,
-        (kernel, sizes): (SimulatedKernel, Arc<dyn KernelSizes>),
+        kernel: SimulatedKernel,
+        sizes: Option<Arc<dyn KernelSizes>>,
         request: &[u8],
     ) -> io::Result<Self> {
         let core = Arc::new(Core::new(fs, tokio::runtime::Handle::current(), options));
-        core.kernel_sizes.get_or_init(|| sizes);
+        if let Some(sizes) = sizes {
+            core.kernel_sizes.get_or_init(|| sizes);
+        }
         crate::coherence::connect(&core);
         let ready = |notifier| core.set_notifier(notifier);
         Ok(Self(Simulated::begin(core.clone(), kernel, request, ready)?))

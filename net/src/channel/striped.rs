@@ -204,10 +204,10 @@ impl Channel for StripedChannel {
         let parts = if next.place == Place::Striped { self.sockets.len() } else { 1 };
         let number = self.recvs.push(token, parts);
         self.sockets[0].post_landing(number, ptr, part(len, parts, 0).1);
-        for i in 1..parts {
+        for (i, expected) in self.expected[..parts].iter_mut().enumerate().skip(1) {
             let (start, len) = part(len, parts, i);
             // SAFETY: within the posted memory.
-            self.expected[i].push_back((number, unsafe { ptr.add(start) }, len));
+            expected.push_back((number, unsafe { ptr.add(start) }, len));
         }
         Ok(())
     }

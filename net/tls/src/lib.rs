@@ -105,7 +105,9 @@ fn server() -> ConfigBuilder<ServerConfig, WantsVerifier> {
     builder.expect(SUPPORTS_TLS13)
 }
 
-fn provider() -> Arc<CryptoProvider> {
+/// The cryptography of all of Firefly's TLS connections.
+pub fn provider() -> Arc<CryptoProvider> {
+    #[expect(deprecated, reason = "rustls prefers aws-lc-rs, which would be a second C cryptography library")]
     let mut provider = ring::default_provider();
     // These connections carry bulk data, and AES-128 has fewer rounds than AES-256, which rustls prefers.
     provider

@@ -190,9 +190,8 @@ fn stream(from: &[u8], to: &mut [u8]) {
     let (head, to) = to.split_at_mut(first);
     let (start, from) = from.split_at(first);
     head.copy_from_slice(start);
-    let mut lines = to.chunks_exact_mut(LINE);
-    let mut sources = from.chunks_exact(LINE);
-    for (to, from) in lines.by_ref().zip(sources.by_ref()) {
+    let ((lines, tail), (sources, rest)) = (to.as_chunks_mut::<LINE>(), from.as_chunks::<LINE>());
+    for (to, from) in lines.iter_mut().zip(sources) {
         let (to, from) = (to.as_mut_ptr().cast::<__m256i>(), from.as_ptr().cast::<__m256i>());
         // SAFETY: both chunks are one cache line long, and the target is aligned.
         unsafe {
@@ -201,7 +200,7 @@ fn stream(from: &[u8], to: &mut [u8]) {
             _mm256_stream_si256(to.add(1), two);
         }
     }
-    lines.into_remainder().copy_from_slice(sources.remainder());
+    tail.copy_from_slice(rest);
     // Non-temporal stores become visible to other threads only after a fence.
     _mm_sfence();
 }

@@ -236,7 +236,7 @@ unsafe fn write_file(request: &Request, path: &Path) -> Result<()> {
 
 /// Replaces the header's zero placeholders with the pieces' checksums, then adds its own.
 pub(crate) fn seal(header: &mut [u8], check_at: usize, checksums_at: usize, checksums: &[u32]) {
-    for (checksum, place) in checksums.iter().zip(header[checksums_at..].chunks_exact_mut(8)) {
+    for (checksum, place) in checksums.iter().zip(header[checksums_at..].as_chunks_mut::<8>().0) {
         place.copy_from_slice(format!("{checksum:08x}").as_bytes());
     }
     let own = crc32c::crc32c(header);

@@ -115,7 +115,7 @@ pub(crate) fn end() -> NcclResult {
         attempt(communicator, &mut |group| {
             let left = group
                 .verifications
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
             report::count(
                 if left.is_ok() { Route::Verified } else { Route::Ffreduce },
                 call.bytes(communicator.size),

@@ -154,9 +154,16 @@ pub unsafe extern "C" fn ncclCommShrink(
     if flags & SHRINK_ABORT != 0 {
         Communicator::close(comm);
     }
-    real!(ncclCommShrink(
-        comm: Comm, excluded: *mut c_int, count: c_int, child: *mut Comm, config: Output, flags: c_int
-    ))
+    real!(
+        ncclCommShrink(
+            comm: Comm,
+            excluded: *mut c_int,
+            count: c_int,
+            child: *mut Comm,
+            config: Output,
+            flags: c_int,
+        )
+    )
 }
 
 /// The error of this process's first failed collective, or null. Firefly's checkpoints refuse to save after one.

@@ -29,7 +29,7 @@ pub(crate) const KNOWN_VERSIONS: RangeInclusive<c_int> = 21800..=23299;
 
 /// Calls NCCL's function of this name with these variables.
 macro_rules! real {
-    ($name:ident($($argument:ident: $type:ty),*)) => {{
+    ($name:ident($($argument:ident: $type:ty),* $(,)?)) => {{
         type Function = unsafe extern "C" fn($($type),*) -> $crate::nccl::NcclResult;
         static ADDRESS: std::sync::OnceLock<usize> = std::sync::OnceLock::new();
         match $crate::nccl::symbol(&ADDRESS, stringify!($name)) {

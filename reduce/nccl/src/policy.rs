@@ -137,15 +137,38 @@ impl Call {
         let Self { kind, input, output, count, datatype, op, comm, stream } = *self;
         let op = op.unwrap_or_default();
         match kind {
-            Kind::AllReduce => real!(ncclAllReduce(
-                input: Input, output: Output, count: usize, datatype: c_int, op: c_int, comm: Comm, stream: Stream
-            )),
-            Kind::ReduceScatter => real!(ncclReduceScatter(
-                input: Input, output: Output, count: usize, datatype: c_int, op: c_int, comm: Comm, stream: Stream
-            )),
-            Kind::AllGather => real!(ncclAllGather(
-                input: Input, output: Output, count: usize, datatype: c_int, comm: Comm, stream: Stream
-            )),
+            Kind::AllReduce => real!(
+                ncclAllReduce(
+                    input: Input,
+                    output: Output,
+                    count: usize,
+                    datatype: c_int,
+                    op: c_int,
+                    comm: Comm,
+                    stream: Stream,
+                )
+            ),
+            Kind::ReduceScatter => real!(
+                ncclReduceScatter(
+                    input: Input,
+                    output: Output,
+                    count: usize,
+                    datatype: c_int,
+                    op: c_int,
+                    comm: Comm,
+                    stream: Stream,
+                )
+            ),
+            Kind::AllGather => real!(
+                ncclAllGather(
+                    input: Input,
+                    output: Output,
+                    count: usize,
+                    datatype: c_int,
+                    comm: Comm,
+                    stream: Stream,
+                )
+            ),
         }
     }
 }

@@ -83,7 +83,7 @@ impl Wire {
             return;
         }
         let ranks = self.peers.len() as u32;
-        let peers = payload.chunks_exact(4).map(|b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
+        let peers = payload.as_chunks::<4>().0.iter().map(|b| u32::from_le_bytes(*b));
         let peers = peers.filter(|&peer| peer < ranks).collect();
         self.peer(rank).said = Some(Waits { issued: header.sequence, collective: header.extra, peers });
     }

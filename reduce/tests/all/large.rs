@@ -59,13 +59,16 @@ impl Endless {
 /// One number everywhere, and another at the end.
 fn fill(memory: &mut Endless, values: [f32; 2]) {
     for (part, value) in memory.parts().into_iter().zip(values) {
-        part.chunks_exact_mut(4).for_each(|element| element.copy_from_slice(&value.to_ne_bytes()));
+        part.as_chunks_mut::<4>()
+            .0
+            .iter_mut()
+            .for_each(|element| element.copy_from_slice(&value.to_ne_bytes()));
     }
 }
 
 fn holds(memory: &mut Endless, values: [f32; 2]) -> bool {
     let mut parts = memory.parts().into_iter().zip(values);
-    parts.all(|(part, value)| part.chunks_exact(4).all(|element| element == value.to_ne_bytes()))
+    parts.all(|(part, value)| part.as_chunks::<4>().0.iter().all(|element| *element == value.to_ne_bytes()))
 }
 
 #[test]

@@ -39,5 +39,7 @@ pub use scheduler_job::{OutputMode, Raw};
 pub use signal::{preempt_signal, signal_number};
 pub use spec::{FaultArgs, SpecArgs, plain, priority, priority_name};
 pub use status::{incident_json, is_final, label, ran, state_name, state_word, to_json, why};
-pub use submit::{FollowOptions, attached, check, exit_code, follow_to_end, resubmit, submit, submit_and_follow};
+pub use submit::{
+    FollowOptions, attached, check, exit_code, follow_to_end, resubmit, submit, submit_and_follow,
+};
 pub use values::{Array, Predecessor};

@@ -87,7 +87,7 @@ impl FromStr for Array {
         }
         let numbers: Numbers = jobs.parse().map_err(|_| wrong())?;
         // A number by itself is a count, and none is no array.
-        let numbers = Some(numbers).filter(|_| jobs.contains(['-', ','])).ok_or_else(wrong)?;
+        let numbers = jobs.contains(['-', ',']).then_some(numbers).ok_or_else(wrong)?;
         let jobs = u32::try_from(numbers.iter().count()).unwrap_or(u32::MAX);
         Ok(Self { jobs, numbers: numbers.to_string(), parallel })
     }

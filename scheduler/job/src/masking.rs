@@ -130,7 +130,13 @@ fn credentials(env: &BTreeMap<String, String>) -> impl Iterator<Item = Vec<u8>> 
         // A token has a prefix before its digits, and a public key after them.
         let digits = value.split('_').nth(1).unwrap_or(value).as_bytes();
         let secret = &digits[digits.len().saturating_sub(CREDENTIAL_DIGITS)..];
-        secret.chunks_exact(PIECE_DIGITS).chain([value.as_bytes()]).map(<[u8]>::to_vec)
+        secret
+            .as_chunks::<PIECE_DIGITS>()
+            .0
+            .iter()
+            .map(|piece| &piece[..])
+            .chain([value.as_bytes()])
+            .map(<[u8]>::to_vec)
     })
 }
 

@@ -114,7 +114,7 @@ impl Client {
         if endpoint.starts_with("https") {
             let tls = TlsConfig::builder()
                 .provider(TlsProvider::Rustls)
-                .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+                .unversioned_rustls_crypto_provider(firefly_tls::provider())
                 .root_certs(trusted(&access)?);
             config = config.tls_config(tls.build());
         }

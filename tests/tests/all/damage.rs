@@ -36,7 +36,7 @@ fn entries(cluster: &Cluster) -> impl Iterator<Item = PathBuf> + use<> {
 pub(crate) fn blocks(cluster: &Cluster) -> BTreeMap<Vec<u8>, Vec<Place>> {
     let mut blocks = BTreeMap::<_, Vec<_>>::new();
     for volume in entries(cluster).map(|dir| dir.join("volume")).filter(|volume| volume.exists()) {
-        for (index, block) in fs::read(&volume).unwrap().chunks_exact(BLOCK).enumerate() {
+        for (index, block) in fs::read(&volume).unwrap().as_chunks::<BLOCK>().0.iter().enumerate() {
             if block[..16] != [0; 16] {
                 blocks
                     .entry(block[..16].to_vec())

@@ -259,8 +259,8 @@ fn concurrent_changes_raise_no_alarm_and_differing_replicas_do() {
         let (busy, other) =
             (fs.create_at(ROOT, b"/busy", 0o644).await.unwrap(), write(&fs, "/other", CHUNK).await);
         let overwrite = async {
-            for nth in 0u32.. {
-                busy.write_at(0, &vec![nth as u8; CHUNK], Durability::Synced).await.unwrap();
+            for byte in (0..=u8::MAX).cycle() {
+                busy.write_at(0, &vec![byte; CHUNK], Durability::Synced).await.unwrap();
             }
         };
         assert!(interposer.writer.set(fs.clone()).is_ok());

@@ -135,7 +135,7 @@ fn unreliable_proxy(server: String, count: usize) -> (String, Arc<AtomicUsize>) 
             std::thread::spawn(move || {
                 let (mut buffer, mut total) = ([0; 1 << 16], 0);
                 let cuts =
-                    || left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_ok();
+                    || left.try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_ok();
                 while let Ok(length @ 1..) = server.read(&mut buffer) {
                     total += length;
                     if (total > 1 << 20 && cuts()) || client.write_all(&buffer[..length]).is_err() {

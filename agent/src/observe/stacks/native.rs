@@ -5,9 +5,7 @@ use super::registers::{Registers, while_paused};
 use super::threads::Thread;
 use firefly_proto::scheduler as wire;
 use firefly_types::procfs;
-use framehop::{
-    CacheNative, ExplicitModuleSectionInfo, FrameAddress, MayAllocateDuringUnwind, Unwinder, UnwinderNative,
-};
+use framehop::{CacheNative, ExplicitModuleSectionInfo, FrameAddress, UnwinderNative};
 use object::{Object, ObjectSection, ObjectSegment, ObjectSymbol, SymbolKind};
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -118,8 +116,8 @@ struct AddressSpace<'a> {
     mappings: &'a [Mapping],
     /// By the start of the mapping. They are opened on demand, because torch maps hundreds.
     modules: BTreeMap<u64, Option<Module>>,
-    unwinder: UnwinderNative<&'static [u8], MayAllocateDuringUnwind>,
-    cache: CacheNative<MayAllocateDuringUnwind>,
+    unwinder: UnwinderNative<&'static [u8]>,
+    cache: CacheNative,
 }
 
 impl AddressSpace<'_> {
@@ -172,7 +170,7 @@ impl AddressSpace<'_> {
             }
             let caller = self.unwinder.unwind_frame(address, &mut state, &mut self.cache, &mut read);
             stack.is_complete = matches!(caller, Ok(None));
-            next = caller.ok().flatten().and_then(FrameAddress::from_return_address);
+            next = caller.ok().flatten();
         }
         stack
     }

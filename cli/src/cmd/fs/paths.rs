@@ -106,7 +106,7 @@ pub(crate) async fn resolve_exclusions(
         }
         if path != *pattern
             && let Ok(below) = Path::new(&path).strip_prefix(&dir)
-            && below != ""
+            && !below.is_empty()
         {
             // Without a slash, it would match at any depth.
             *pattern = format!("{}/", below.display());

@@ -135,7 +135,7 @@ fn write_and_verify(dir: &Path, size: u64) -> Result<(String, f64)> {
         (0..SEQUENTIAL_BYTES / 8).flat_map(|at| pattern_word(at, 0).to_le_bytes()).collect();
     let fill = |offset: u64, data: &mut [u8]| {
         data.copy_from_slice(&pattern[..data.len()]);
-        for (at, sector) in data.chunks_exact_mut(SECTOR_BYTES).enumerate() {
+        for (at, sector) in data.as_chunks_mut::<SECTOR_BYTES>().0.iter_mut().enumerate() {
             sector[..8].copy_from_slice(&pattern_word(at, offset).to_le_bytes());
         }
     };

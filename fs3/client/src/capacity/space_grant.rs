@@ -54,7 +54,7 @@ impl SpaceGrant {
 
     pub(crate) fn take(&self, bytes: u64) -> bool {
         self.was_used.store(true, Relaxed);
-        self.bytes.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(bytes)).is_ok()
+        self.bytes.try_update(Relaxed, Relaxed, |left| left.checked_sub(bytes)).is_ok()
     }
 
     /// Drops the grant, because storage has refused a write.

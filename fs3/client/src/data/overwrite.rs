@@ -15,7 +15,8 @@ pub struct WriteStart {
 impl OpenInode {
     pub(crate) fn write_start(&self) -> WriteStart {
         let leases = &self.shared.leases;
-        let expiries = Some(leases.expiries()).filter(|_| leases.is_active());
+        let expiries = leases.expiries();
+        let expiries = leases.is_active().then_some(expiries);
         WriteStart { expiries, fence_version: self.fence_version() }
     }
 

@@ -419,7 +419,7 @@ impl Connection {
         let requests = self.0.iter().flat_map(|channel| channel.pending().older_than(age));
         let holder = |(unique, thread, opcode)| {
             let operation = operation_name(opcode);
-            Some((precedence(operation)?, unique, thread, operation)).filter(|_| thread != 0)
+            (thread != 0).then_some((precedence(operation)?, unique, thread, operation))
         };
         let mut holders: Vec<_> = requests.filter_map(holder).collect();
         holders.sort_unstable();

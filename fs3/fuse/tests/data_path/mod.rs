@@ -65,7 +65,7 @@ impl Kernel {
         let receive =
             Arc::new(move |bytes: &[u8]| sender.send(bytes.to_vec()).map_err(std::io::Error::other));
         let init = request(INIT, 2, 0, &words(&[7, 31, MIB as u32, 0]));
-        let mount = SimulatedMount::new(fs.clone(), MountOptions::default(), receive, &init).unwrap();
+        let mount = SimulatedMount::new(fs.clone(), MountOptions::default(), receive, None, &init).unwrap();
         Self { fs, mount, messages, replies: HashMap::new(), unique: 2 }
     }
 

@@ -33,7 +33,7 @@ async fn a_new_or_rewound_listing_shows_the_changes_of_any_node() {
         (CString::new(from).unwrap(), CString::new(to).unwrap())
     };
     for (number, mount) in [&there, &there, &here].into_iter().enumerate() {
-        let kept = Some(open_listed()).filter(|_| number > 0);
+        let kept = (number > 0).then_some(open_listed());
         let (old, new) = rename(mount, &(number + 1).to_string(), &format!("new-{number}"));
         let listed = names(&mut kept.unwrap_or_else(open));
         assert!(listed.contains(&new) && !listed.contains(&old), "rename {number} is not listed");

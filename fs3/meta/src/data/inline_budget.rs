@@ -54,7 +54,7 @@ impl InlineBudget {
                 tokio::task::yield_now().await;
             }
         }
-        let _ = self.used.fetch_update(Relaxed, Relaxed, |used| Some(stored + used.saturating_sub(before)));
+        let _ = self.used.try_update(Relaxed, Relaxed, |used| Some(stored + used.saturating_sub(before)));
         Ok(())
     }
 

@@ -253,7 +253,7 @@ impl Fixture {
 
     /// Whether no chunk or record of deleted files remains.
     pub(crate) fn is_empty(&self) -> bool {
-        let left = [b'G', b'H', b'Y', b'O'].map(|tag| count(&*self.kv, tag));
+        let left = b"GHYO".map(|tag| count(&*self.kv, tag));
         left == [0; 4] && self.chains.chunks.lock().unwrap().is_empty()
     }
 }

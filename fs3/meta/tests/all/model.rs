@@ -470,9 +470,9 @@ impl<T: Target> World<T> {
         let what = format!("{:?} xattr {name:?} of {id}", who(client));
         if !set {
             if !present {
-                model.as_mut().map_or_else(|no| no.push(firefly_types::ErrorKind::NoAttribute), |()| ());
-                if model.is_ok() {
-                    model = Err(vec![firefly_types::ErrorKind::NoAttribute]);
+                match &mut model {
+                    Err(kinds) => kinds.push(firefly_types::ErrorKind::NoAttribute),
+                    Ok(()) => model = Err(vec![firefly_types::ErrorKind::NoAttribute]),
                 }
             }
             let real = client.getxattr(&self.meta, id, name).await;

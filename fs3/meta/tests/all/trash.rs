@@ -191,7 +191,7 @@ async fn the_trash_is_purged_on_expiry_on_request_and_on_full_disks() {
     let nothing_left = async |root: &Client| {
         meta.delete_condemned().await.unwrap();
         assert_eq!(stored_inodes(kv.as_ref()), before);
-        for tag in [b'U', b'V', b'S', b'D', b'Z'] {
+        for tag in *b"UVSDZ" {
             assert_eq!(count(kv.as_ref(), tag), 0, "keys m{}", tag as char);
         }
         assert_eq!(count(kv.as_ref(), b'T'), 1);

@@ -124,7 +124,8 @@ unsafe impl Sync for Arena {}
 impl Arena {
     pub(super) fn new(slots: usize) -> Arc<Self> {
         let mut memory = AlignedBuf::zeroed(slots * ALIGN);
-        let free = memory.chunks_exact_mut(ALIGN).map(|slot| NonNull::from(slot).cast()).collect();
+        let free =
+            memory.as_chunks_mut::<ALIGN>().0.iter_mut().map(|slot| NonNull::from(slot).cast()).collect();
         Arc::new(Self { memory, free: Mutex::new(free) })
     }
 

@@ -112,7 +112,7 @@ impl Pages {
         let most = REQUEST_BYTES / BLOCK_BYTES;
         let run = self.0.iter().take(most).zip(first..).take_while(|((block, _), at)| block == at).count();
         let mut buf = AlignedBuf::zeroed(run * BLOCK_BYTES);
-        for (out, (_, page)) in buf.chunks_exact_mut(BLOCK_BYTES).zip(self.0.drain(..run)) {
+        for (out, (_, page)) in buf.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut().zip(self.0.drain(..run)) {
             out[..page.len()].copy_from_slice(&page);
         }
         Some((u64::from(first) * BLOCK_BYTES as u64, buf))

@@ -28,7 +28,7 @@ pub struct ReadPlan {
     pub(super) id: ChunkId,
     pub(super) meta: Meta,
     /// A small read has at most two, and so needs no allocation.
-    pub(super) leaves: SmallVec<[(u32, LeafAt); 2]>,
+    pub(super) leaves: SmallVec<(u32, LeafAt), 2>,
     /// The pointer of a committed chunk of one block, which has no leaf.
     only_block: Option<BlockPtr>,
     believe: bool,

@@ -296,7 +296,7 @@ impl<'a, D: Disk + ?Sized> Replay<'a, D> {
             let run = run.take_while(|(at, block)| at.block == *block).count();
             let bytes = &mut buf[..run * BLOCK_BYTES];
             self.disk.read(u64::from(rest[0].block) * BLOCK, bytes)?;
-            for (page, at) in bytes.chunks_exact(BLOCK_BYTES).zip(&rest[..run]) {
+            for (page, at) in bytes.as_chunks::<BLOCK_BYTES>().0.iter().zip(&rest[..run]) {
                 let kind = kind(number as u32);
                 if page_crc(kind, page) != at.crc {
                     let what = format!("{kind:?} in block {} of the volume fails its checksum", at.block);
@@ -375,7 +375,7 @@ impl<'a, D: Disk + ?Sized> Replay<'a, D> {
                     if self.disk.read(u64::from(change.block + skip) * BLOCK, bytes).is_err() {
                         return false;
                     }
-                    for (i, (crc, block)) in crcs.iter().zip(bytes.chunks_exact(BLOCK_BYTES)).enumerate() {
+                    for (i, (crc, block)) in crcs.iter().zip(bytes.as_chunks::<BLOCK_BYTES>().0).enumerate() {
                         let i = skip + i as u32;
                         let ptr = BlockPtr { block: change.block + i, crc: *crc, version: record.version };
                         let seal = seal(record.chunk, change.first + i, record.version);

@@ -89,7 +89,7 @@ fn seal(number: u64, page: &[u8]) -> u32 {
 pub(super) fn encode_page(number: u64, first: u64, rows: &[(u32, u32)]) -> ([u8; PAGE], u32) {
     let mut page = [0; PAGE];
     page[..8].copy_from_slice(&first.to_le_bytes());
-    for (to, (bytes, check)) in page[8..].chunks_exact_mut(8).zip(rows) {
+    for (to, (bytes, check)) in page[8..].as_chunks_mut::<8>().0.iter_mut().zip(rows) {
         to[..4].copy_from_slice(&bytes.to_le_bytes());
         to[4..].copy_from_slice(&check.to_le_bytes());
     }
@@ -104,7 +104,7 @@ pub(super) fn decode_page(number: u64, page: &[u8], count: usize, header: &Heade
         return None;
     }
     let mut offset = u64_at(page, 0);
-    let entries = page[8..].chunks_exact(8).take(count).map(|row| {
+    let entries = page[8..].as_chunks::<8>().0.iter().take(count).map(|row| {
         let entry = Entry { offset, bytes: u32_at(row, 0).into(), check: u32_at(row, 4) };
         offset = offset.checked_add(entry.bytes).filter(|end| *end <= header.index)?;
         Some(entry)
@@ -147,8 +147,8 @@ impl FfRecord {
     /// unless these are the last samples. `None` if the offsets are invalid.
     pub(super) fn entries(&self, checks: &[u8], offsets: &[u8]) -> Option<Vec<Entry>> {
         let starts: Vec<u64> =
-            offsets.chunks_exact(8).map(|each| u64_at(each, 0)).chain([self.length]).collect();
-        let entries = checks.chunks_exact(4).zip(starts.windows(2)).map(|(check, ends)| {
+            offsets.as_chunks::<8>().0.iter().map(|each| u64_at(each, 0)).chain([self.length]).collect();
+        let entries = checks.as_chunks::<4>().0.iter().zip(starts.windows(2)).map(|(check, ends)| {
             let inside = self.data() <= ends[0] && ends[0] <= ends[1] && ends[1] <= self.length;
             inside.then(|| Entry { offset: ends[0], bytes: ends[1] - ends[0], check: u32_at(check, 0) })
         });

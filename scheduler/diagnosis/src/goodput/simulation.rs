@@ -232,8 +232,7 @@ impl World {
             process_rank,
             world_size: u32::try_from(script.spans.len()).unwrap(),
             steps: done.len() as u64,
-            resumed_step: Some(script.resumed)
-                .filter(|_| self.blindness != Some(Blindness::UnknownResumePoint)),
+            resumed_step: (self.blindness != Some(Blindness::UnknownResumePoint)).then_some(script.resumed),
             first_step_at_ms: at(script.first_step),
             last_step_at_ms,
             last_progress_at_ms: last_step_at_ms,
@@ -243,7 +242,7 @@ impl World {
             checkpoint_us: total_ms(Phase::Checkpoint) * 1_000,
             compilation_us: total_ms(Phase::Compilation) * 1_000,
             checkpoint: own_checkpoint.map(|span| ReportedStep { step: 0, at_ms: at(span.until) }),
-            samples: Some(samples).filter(|_| self.bug != Some(Bug::StallsInTurnCountOnce)),
+            samples: (self.bug != Some(Bug::StallsInTurnCountOnce)).then_some(samples),
             ..Trainer::default()
         });
         activity

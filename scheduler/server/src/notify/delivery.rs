@@ -79,7 +79,7 @@ static AGENT: LazyLock<Agent> = LazyLock::new(|| {
     let roots = found.certs.iter().map(|certificate| Certificate::from_der(certificate).to_owned());
     let tls = TlsConfig::builder()
         .provider(TlsProvider::Rustls)
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .unversioned_rustls_crypto_provider(firefly_tls::provider())
         .root_certs(RootCerts::Specific(Arc::new(roots.collect())));
     let config = Agent::config_builder()
         .http_status_as_error(false)

@@ -4,7 +4,6 @@ use firefly_types::atomic_file::{self, Durability, Mode};
 use firefly_types::lock;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::ServerConfig;
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -55,7 +54,7 @@ impl Certificate {
         let certificates = CertificateDer::pem_file_iter(chain).and_then(Iterator::collect);
         let certificates: Vec<_> = certificates.map_err(|error| in_file(chain, &error))?;
         let private = PrivateKeyDer::from_pem_file(key).map_err(|error| in_file(key, &error))?;
-        let certified = CertifiedKey::from_der(certificates, private, &ring::default_provider());
+        let certified = CertifiedKey::from_der(certificates, private, &firefly_tls::provider());
         Ok(Loaded { certified: Arc::new(certified.map_err(|error| in_file(chain, &error))?), changed })
     }
 }
@@ -145,7 +144,7 @@ impl ResolvesServerCert for Current {
 
 /// The TLS configuration for browsers.
 pub(super) fn config(current: &Arc<Current>) -> Arc<ServerConfig> {
-    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let builder = ServerConfig::builder_with_provider(firefly_tls::provider());
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).expect("ring speaks TLS 1.3");
     let mut config = builder.with_no_client_auth().with_cert_resolver(current.clone());
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

@@ -652,8 +652,7 @@ async fn the_page_speaks_tls_with_its_own_certificate() {
     let bench = Bench::start(dir.path(), Policy::default()).await;
     let mut known = rustls::RootCertStore::empty();
     known.add(CertificateDer::from_pem_file(dir.path().join("page.pem")).unwrap()).unwrap();
-    let config =
-        rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = rustls::ClientConfig::builder_with_provider(firefly_tls::provider());
     let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(known);
     let tls = tokio_rustls::TlsConnector::from(Arc::new(config.with_no_client_auth()));
     let stream = TcpStream::connect(bench.page.0.at).await.unwrap();

@@ -110,8 +110,13 @@ impl Kernel {
         let request = offer.bytes(&[0; 44]).request(opcode::INIT, 2, 0, 0);
         Arc::new_cyclic(|this| {
             let options = MountOptions { relaxed_close, ..MountOptions::default() };
-            let mount =
-                SimulatedMount::new(fs, options, (Arc::new(taker), Arc::new(Sizes(this.clone()))), &request);
+            let mount = SimulatedMount::new(
+                fs,
+                options,
+                Arc::new(taker),
+                Some(Arc::new(Sizes(this.clone()))),
+                &request,
+            );
             Self { mount: mount.expect("a simulated mount"), state, network, node, verbose }
         })
     }
