@@ -11,6 +11,7 @@ import { execFileSync, spawn } from "node:child_process";
 import { existsSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { delimiter, join } from "node:path";
+import { actions } from "./actions.mjs";
 import { incidents } from "./incidents.mjs";
 import { sweep } from "./sweep.mjs";
 import { scores } from "./scores.mjs";
@@ -138,6 +139,7 @@ async function work() {
   await page.locator(".title .stopped").waitFor();
 
   const jobPaths = [...await watch(page, run, state), ...await incidents(page, run), ...await sweep(page, run)];
+  await actions(page, run, state);
 
   // Reorder the user's own jobs in the queue.
   for (const name of ["first", "second", "third"]) run("job", "submit", "-n", "2", "--exclusive", "--name", name, "--", "sleep", "600");

@@ -3,6 +3,9 @@
 import { ask, confirmAction, el, jobLink, showDialog, ApiError } from "./parts.js";
 import { ENDED } from "./summary.js";
 
+/** The idempotency key of each visit to a page, so that repeated clicks submit only one job. @type {WeakMap<AbortSignal, string>} */
+const keys = new WeakMap();
+
 /**
  * The buttons for the actions that the job's state allows.
  * @param {any} job
@@ -33,13 +36,13 @@ export function actions(job, place) {
     const said = await showDialog(`Priority of ${job.name} (${job.job})`, el("label", {}, "Priority (higher runs first)", field), "Set priority", "main");
     if (said) await act("priority", { priority: Number(said.priority) })();
   };
-  // An idempotency key, so that repeated clicks submit only one job.
-  const key = `page ${job.job} ${Math.random()}`;
+  const key = keys.get(place.signal) ?? `page ${job.job} ${Math.random()}`;
+  keys.set(place.signal, key);
   const again = async () => {
     const said = /** @type {HTMLElement} */ (document.getElementById("said"));
     try {
       const { job: fresh } = await ask(`/api/jobs/${encodeURIComponent(job.job)}/again`, { send: { key } });
-      said.replaceChildren("Submitted as ", jobLink(fresh), ".");
+      said.replaceChildren(el("span", { class: "quiet" }, "Submitted as ", jobLink(fresh), "."));
     } catch (error) {
       said.textContent = error instanceof ApiError ? error.message : String(error);
     }

@@ -65,6 +65,10 @@ const menu = /** @type {HTMLElement} */ (document.getElementById("pages"));
 /** @type {Me | null} */
 let me = null;
 let life = new AbortController();
+/** Why the login link in the address was refused. */
+let linkProblem = "";
+/** Whether `news` reports an outage, which may have begun on another page. */
+let showsOutage = false;
 
 /**
  * Waits, but returns early on a reload request or when the tab becomes visible.
@@ -131,8 +135,8 @@ async function show() {
       const answer = await loading;
       if (signal.aborted) return;
       if (!due) fill(main, page.show(answer, place));
-      if (failures > 0) fill(news);
-      failures = 0;
+      if (showsOutage) fill(news);
+      [failures, showsOutage, linkProblem] = [0, false, ""];
     } catch (error) {
       if (signal.aborted) return;
       if (!(error instanceof ApiError)) throw error;
@@ -141,7 +145,7 @@ async function show() {
         fill(main, el("h1", {}, page.title), el("p", { class: "bad" }, error.message));
         return;
       }
-      failures += 1;
+      [failures, showsOutage] = [failures + 1, true];
       const link = error.status === 503 ? (await ask("/api/elsewhere", { signal }).catch(() => ({}))).link : null;
       fill(news, `${error.message} `, link ? el("a", { href: link + location.pathname + location.search }, "Open the leader's web UI.")
         : "The data shown may be out of date. This page reconnects automatically.");
@@ -180,7 +184,8 @@ function logIn(why) {
   title("Log in");
   fill(news);
   const field = el("input", { type: "password", id: "token", required: true, autocomplete: "current-password", spellcheck: "false" });
-  const said = el("p", { class: "bad", role: "alert", id: "why" }, why === "log in first" ? "" : why);
+  const said = el("p", { class: "bad", role: "alert", id: "why" }, linkProblem || (why === "log in first" ? "" : why));
+  linkProblem = "";
   const enter = async (/** @type {Event} */ event) => {
     event.preventDefault();
     try {
@@ -209,9 +214,12 @@ async function enterByLink() {
   history.replaceState(null, "", location.pathname + location.search);
   try {
     await openSession(entry);
+    me = null;
+    fill(news);
   } catch (error) {
     const why = error instanceof ApiError && error.status !== 401 ? error.message : "This login link has expired or was already used.";
-    fill(news, `${why} \`ff dashboard\` prints a new one.`);
+    linkProblem = `${why} \`ff dashboard\` prints a new one.`;
+    fill(news, linkProblem);
   }
 }
 
@@ -231,9 +239,11 @@ document.addEventListener("click", (event) => {
   }
   void show();
 });
-addEventListener("popstate", () => {
+// A login link that is pasted into an open tab changes only the fragment, which also fires this event.
+addEventListener("popstate", async () => {
   main.replaceChildren();
-  void show();
+  await enterByLink();
+  await show();
 });
 
 await enterByLink();

@@ -10,6 +10,13 @@ function value(row, key) {
   return (at < 0 ? row.step : row.metrics?.[key.slice(0, at)]?.[key.slice(at + 1)]) ?? null;
 }
 
+/** Compares numbers by their values, so that 0.003 precedes 0.01. @param {string} one @param {string} other */
+function compareArguments(one, other) {
+  const [first, second] = [one, other].map((text) => text.split(/[ =]/));
+  const at = first.findIndex((word, i) => word !== second[i]);
+  return Number(first[at]) - Number(second[at]) || one.localeCompare(other, "en", { numeric: true });
+}
+
 /**
  * @param {any} job
  * @param {{ data?: any[], error?: string }} results
@@ -24,7 +31,7 @@ export function members(job, { data = [], error }, sort) {
   const words = (/** @type {any} */ row) => row.arguments?.join(" ") ?? "";
   // Jobs without the value are last in both directions.
   const order = (/** @type {any} */ row) => sign * (value(row, key) ?? sign * Infinity);
-  if (key) rows.sort((a, b) => (key === "arguments" ? sign * words(a).localeCompare(words(b), "en", { numeric: true }) : order(a) - order(b) || 0));
+  if (key) rows.sort((a, b) => (key === "arguments" ? sign * compareArguments(words(a), words(b)) : order(a) - order(b) || 0));
   const metrics = [...new Map(data.flatMap((result) => Object.entries(result.metrics)))];
   // Those with a known goal choose the winner, so they are first.
   metrics.sort(([, a], [, b]) => Number(!a.best) - Number(!b.best));

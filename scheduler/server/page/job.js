@@ -117,6 +117,9 @@ const details = (job) => [
 /** @param {any} job */
 const incidents = (job) => (job.incidents.length > 0 ? incidentCards(job.incidents) : el("p", {}, "No hang, straggler or crash has been detected."));
 
+/** The job of each visit. A name in the address passes to a newer job with that name. @type {WeakMap<AbortSignal, string>} */
+const ids = new WeakMap();
+
 /** @type {WeakMap<AbortSignal, { due: number, data?: any, error?: string }>} */
 const slowParts = new WeakMap();
 
@@ -131,7 +134,7 @@ function slowPart(endpoint, { name, signal, again }) {
   const start = Date.now();
   if (start >= part.due) {
     part.due = Infinity;
-    void ask(`/api/jobs/${encodeURIComponent(name)}/${endpoint}`, { signal })
+    void ask(`/api/jobs/${encodeURIComponent(ids.get(signal) ?? name)}/${endpoint}`, { signal })
       .then((data) => ({ data, error: "" }), (error) => ({ error: error.message }))
       .then((reply) => {
         Object.assign(part, reply, { due: start + MIN_SLOW_POLL_INTERVAL + 5 * (Date.now() - start) });
@@ -145,7 +148,11 @@ function slowPart(endpoint, { name, signal, again }) {
 export const job = {
   title: "Job",
   every: 2000,
-  load: ({ name, signal }) => ask(`/api/jobs/${encodeURIComponent(name)}`, { signal }),
+  load: async ({ name, signal }) => {
+    const found = await ask(`/api/jobs/${encodeURIComponent(ids.get(signal) ?? name)}`, { signal });
+    ids.set(signal, found.job);
+    return found;
+  },
   show: (job, place) => {
     document.title = `${job.name} ${job.job} · Firefly`;
     const [selected, , live] = TABS.find(([name]) => name === place.query.get("tab")) ?? TABS[0];

@@ -50,7 +50,7 @@ export const jobs = {
         choices("Submitted or finished", "hours", PERIODS),
         selected.size > 0 && el("a", { href: `/compare${query({ jobs: [...selected].join(" ") })}` }, `Compare ${[...selected].join(", ")}`)),
       list.jobs.length === 0
-        ? el("p", {}, isFiltered ? "No jobs match." : ["No active jobs. ", el("code", {}, "ff run -- COMMAND"), " starts one."])
+        ? el("p", {}, isFiltered ? (many.all > 0 ? ["No jobs in this state match. ", el("a", { href: withQuery({ state: "all" }) }, "Show the others.")] : "No jobs match.") : ["No active jobs. ", el("code", {}, "ff run -- COMMAND"), " starts one."])
         : table("Jobs", [
           ["", checkbox, "short wide"],
           ["job", (job) => jobLink(job.id, job.job), "short wide", "-job"],

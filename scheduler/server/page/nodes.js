@@ -1,6 +1,6 @@
 // The node list: resources, jobs, and reasons for being out of service.
 
-import { ask, showDialog, bar, bytes, choices, count, duration, el, searchField, jobLink, pager, query, ApiError, state, table, withQuery } from "./parts.js";
+import { ask, showDialog, bar, bytes, choices, count, duration, el, searchField, jobLink, moment, pager, query, ApiError, state, table, withQuery } from "./parts.js";
 
 const KINDS = /** @type {const} */ ([["", "all"], ["busy", "busy"], ["idle", "idle"], ["cordoned", "cordoned"], ["lost", "lost"]]);
 const COLOURS = /** @type {const} */ ([["busy", "runs"], ["idle", "free"], ["cordoned", "aside"], ["lost", "away"]]);
@@ -31,25 +31,30 @@ const local = (ms) => new Date(ms - new Date(ms).getTimezoneOffset() * 60_000).t
  */
 function actions(node, place) {
   const path = `/api/nodes/${node.node}/`;
-  if (node.state === "cordoned") {
-    return el("button", { class: "small", onclick: () => act(place, `${path}uncordon`, { send: {} }), "aria-label": `Uncordon: ${node.node}` }, "Uncordon");
-  }
+  const isCordoned = node.state === "cordoned";
   const change = async () => {
     const choice = (/** @type {string} */ value, /** @type {string} */ text, /** @type {boolean} */ first = false) =>
       el("label", { class: "choice" }, el("input", { type: "radio", name: "verb", value, checked: first }), text);
+    const maintain = choice("maintain", "Schedule maintenance", isCordoned);
+    // Whoever sets a time does not want the node drained now.
+    const oninput = () => (maintain.querySelector("input").checked = true);
     const said = await showDialog(`Take ${node.node} (${node.host}) out of service?`, el("fieldset", {},
       el("legend", { class: "skip" }, "Action"),
-      choice("drain", "Drain: move suspendable jobs to other nodes, and let the others finish", true),
-      choice("cordon", "Cordon: start no new jobs, and let running jobs continue"),
+      !isCordoned && choice("drain", "Drain: move suspendable jobs to other nodes, and let the others finish", true),
+      !isCordoned && choice("cordon", "Cordon: start no new jobs, and let running jobs continue"),
       node.state === "lost" && choice("remove", "Remove: delete the node from the cluster"),
-      choice("maintain", "Schedule maintenance"),
-      el("div", { class: "tools window" },
+      maintain,
+      el("div", { class: "tools window", oninput },
         el("label", {}, "start", el("input", { type: "datetime-local", name: "from", value: local(Date.now()) })),
         el("label", {}, "duration in hours", el("input", { type: "number", name: "hours", min: "0.1", step: "any", value: "2" })))), "Apply");
     if (!said) return;
     const from = new Date(said.from).getTime() || Date.now();
     await act(place, path + said.verb, { send: { reason: said.reason, from, until: from + Math.round(Number(said.hours) * 3_600_000) } });
   };
+  if (isCordoned) {
+    return [el("button", { class: "small", onclick: () => act(place, `${path}uncordon`, { send: {} }), "aria-label": `Uncordon: ${node.node}` }, "Uncordon"), " ",
+      el("button", { class: "small", onclick: change, "aria-label": `Maintenance … ${node.node}` }, "Maintenance …")];
+  }
   return el("button", { class: "small", onclick: change, "aria-label": `Cordon or drain … ${node.node}` }, "Cordon or drain …");
 }
 
@@ -64,7 +69,7 @@ function planned(windows, place) {
     el("h2", {}, "Maintenance"),
     table("Maintenance", [
       ["nodes", (window) => window.nodes.join(" ")],
-      ["start", (window) => (window.from > Date.now() ? `in ${duration(window.from - Date.now())}` : "in progress"), "short"],
+      ["start", (window) => (window.from > Date.now() ? `${moment(window.from)}, in ${duration(window.from - Date.now())}` : "in progress")],
       // A drain is a window without an end.
       ["duration", (window) => (window.until - window.from > 31_536_000_000 ? "until uncordoned" : duration(window.until - window.from)), "short"],
       ["reason", (window) => window.reason],

@@ -61,6 +61,8 @@ export function output(latest, signal) {
   let redraws = new Redraws();
   /** The elements of the rows that may be redrawn. @type {WeakMap<Row, Element>} */
   const elements = new WeakMap();
+  /** For each followed line, the cursor before its piece of the log. @type {WeakMap<Element, string>} */
+  const origins = new WeakMap();
   /** The first lines in the view, which may redraw the end of an earlier piece. @type {Line[]} */
   let firstLines = [];
 
@@ -76,19 +78,30 @@ export function output(latest, signal) {
   };
   const isAtEnd = () => lines.scrollTop + lines.clientHeight >= lines.scrollHeight - 30;
 
-  /** @param {Line[]} fresh */
-  function append(fresh) {
+  /** Drops the oldest lines. It drops whole pieces, so that "Earlier lines" continues without a gap. */
+  function trim() {
+    while (lines.childElementCount > MAX_LINES && origins.get(lines.firstElementChild) !== origins.get(lines.lastElementChild)) {
+      const oldest = origins.get(lines.firstElementChild);
+      while (origins.get(lines.firstElementChild) === oldest) lines.firstElementChild.remove();
+      [from, firstLines, more.hidden] = [origins.get(lines.firstElementChild) ?? from, [], false];
+    }
+  }
+
+  /** @param {Line[]} fresh @param {string} origin */
+  function append(fresh, origin) {
     for (const row of fresh.flatMap((line) => redraws.add(line))) {
       const old = row.replaces && elements.get(row.replaces);
       row.replaces = undefined;
       let next = old?.nextElementSibling;
       while (next?.classList.contains("progress")) next = next.nextElementSibling;
+      const element = render(row);
+      origins.set(element, origin);
       // A bar keeps its place among other bars, but moves below ordinary output to stay in view.
       if (old?.isConnected && !next) {
-        old.replaceWith(render(row));
+        old.replaceWith(element);
       } else {
         old?.remove();
-        lines.append(render(row));
+        lines.append(element);
       }
     }
   }
@@ -151,11 +164,11 @@ export function output(latest, signal) {
         }
         await tabVisible(ends);
         const piece = await ask(`${path}${query({ ...wanted(), after: until })}`, { signal: ends });
-        until = piece.until;
-        failures = 0;
         const stays = isAtEnd();
-        append(piece.lines);
-        while (stays && lines.childElementCount > MAX_LINES) lines.firstElementChild.remove();
+        append(piece.lines, until);
+        [until, failures] = [piece.until, 0];
+        if (stays && !more.disabled) trim();
+        if (wanted().find) said.textContent = said.textContent.replace(/^.* found/, `${counted(lines.childElementCount, "line")} found`);
         if (stays) lines.scrollTop = lines.scrollHeight;
         if (piece.over) return;
       } catch (error) {

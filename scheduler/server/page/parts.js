@@ -396,24 +396,23 @@ export function bar(label, parts, kind = "") {
 }
 
 /**
- * Shows a dialog with a reason field. Resolves to the form's values, or `null` if cancelled.
+ * Shows a dialog. Resolves to the form's values, or `null` if cancelled.
  * @param {string} title
  * @param {Child} what an explanation, or named input fields
  * @param {string} verb
- * @param {string} [kind] of the button
+ * @param {string} [kind] of the button. An action that ends something also asks for a reason.
  * @returns {Promise<Record<string, string> | null>}
  */
 export function showDialog(title, what, verb, kind = "ends") {
   return new Promise((resolve) => {
     const reason = el("input", { name: "reason", maxlength: "200", autocomplete: "off" });
-    const cancel = el("button", { value: "", type: "submit", formnovalidate: true }, "Cancel");
+    const cancel = el("button", { type: "button", onclick: () => dialog.close() }, "Cancel");
     const go = el("button", { value: "yes", type: "submit", class: kind }, verb);
-    // Enter presses the first button, so that one must not be destructive.
     const form = el("form", { method: "dialog" },
       el("h2", { id: "asked" }, title),
       what,
-      el("label", {}, "Reason (for the audit log)", reason),
-      el("div", { class: "tools" }, kind === "ends" ? [cancel, go] : [go, cancel]));
+      kind === "ends" && el("label", {}, "Reason (for the audit log)", reason),
+      el("div", { class: "tools" }, cancel, go));
     const dialog = el("dialog", { "aria-labelledby": "asked" }, form);
     dialog.onclose = () => {
       dialog.remove();

@@ -11,7 +11,7 @@ const BY = /** @type {const} */ ([["user", "user"], ["group", "node group"], ["j
 const HOUR = 3_600_000;
 
 /** @param {number} ms */
-const hours = (ms) => (ms ? (ms / HOUR).toLocaleString("en", { maximumFractionDigits: ms < 100 * HOUR ? 1 : 0 }) : "");
+const hours = (ms) => (ms ? (ms / HOUR).toLocaleString("en", ms < HOUR ? { maximumSignificantDigits: 2 } : { maximumFractionDigits: ms < 100 * HOUR ? 1 : 0 }) : "");
 
 /** @type {import("./app.js").Page} */
 export const accounts = {
@@ -19,7 +19,7 @@ export const accounts = {
   every: 30_000,
   load: ({ query: asked, signal }) => ask(`/api/accounts${query({ by: asked.get("by"), days: asked.get("days") })}`, { signal }),
   show: ({ by, days, lines, found, all }) => {
-    // Compare by GPU hours if any were used, and otherwise by slot hours.
+    // Compare by GPU hours if any were used, and otherwise by rank hours.
     const what = all[0] > 0 ? 2 : 4;
     const key = (/** @type {any[]} */ line) => {
       if (by === "day") return new Date(line[0] * 24 * HOUR).toISOString().slice(0, 10);
@@ -39,7 +39,7 @@ export const accounts = {
         ["share", share, "wide"],
         ["GPU hours", (line) => hours(line[2]), "number"],
         ["core hours", (line) => hours(line[3]), "number wide"],
-        ["slot hours", (line) => hours(line[4]), "number"],
+        ["rank hours", (line) => hours(line[4]), "number"],
         ["node hours", (line) => hours(line[5]), "number wide"],
         ["goodput", (line) => goodputText(line[6]) || el("span", { class: "quiet" }, "unknown"), "number wide"],
       ], lines),

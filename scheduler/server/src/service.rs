@@ -67,6 +67,17 @@ pub(crate) struct Service {
 
 type Flow<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
+/// A maintenance window for the audit log. That of a drain has no end.
+fn described(window: &Maintenance) -> String {
+    let time = |word: &str, unix_ms: u64| {
+        let time = jiff::Timestamp::from_millisecond(unix_ms.try_into().ok()?).ok()?;
+        Some(format!("{word} {time:.0}"))
+    };
+    let times = [time("from", window.from_unix_ms), time("until", window.until_unix_ms)];
+    let words = window.nodes.iter().map(NodeId::to_string).chain(times.into_iter().flatten());
+    words.collect::<Vec<_>>().join(" ")
+}
+
 impl Service {
     async fn select(&self, wanted: String, caller: &Caller) -> Result<Selection, Status> {
         let caller = caller.clone();
@@ -789,9 +800,8 @@ impl Scheduler for Service {
         }
         let nodes: BTreeSet<NodeId> = node_ids.into_iter().map(NodeId).collect();
         let reason: String = reason.chars().take(200).collect();
-        let names: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
-        let act = caller.act("plan maintenance", names.join(" "), &reason);
         let window = Maintenance { id: 0, nodes, from_unix_ms, until_unix_ms, reason };
+        let act = caller.act("plan maintenance", described(&window), &window.reason);
         Service::maintain(self, window, act).await.map(|w| Response::new(window_to(&w)))
     }
 
@@ -801,7 +811,8 @@ impl Scheduler for Service {
     ) -> Result<Response<wire::ListMaintenanceReply>, Status> {
         let caller = Caller::of(&request)?;
         let id = request.into_inner().id;
-        let act = caller.act("drop maintenance", format!("window {id}"), "");
+        let found = self.actor.query(move |view| view.core.maintenance().find(|w| w.id == id).map(described));
+        let act = caller.act("drop maintenance", found.await?.unwrap_or(format!("window {id}")), "");
         self.answered(Event::CancelMaintenance { id }, act).await?;
         self.windows().await
     }

@@ -43,7 +43,7 @@ pub(super) fn of_cluster(account: &wire::Account, losses: &[wire::Loss], days: u
     };
     json!({
         "days": days,
-        "unit": if has_gpus { "GPU hours" } else { "slot hours" },
+        "unit": if has_gpus { "GPU hours" } else { "rank hours" },
         "times": of_account(account),
         "nodes": largest(|loss| loss.node_id.map(|node| NodeId(node).to_string())),
         "users": largest(|loss| Some(loss.user.clone())),

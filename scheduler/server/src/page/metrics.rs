@@ -20,8 +20,8 @@ pub(super) fn series(traces: &[wire::RankTrace]) -> Value {
     for trace in traces {
         for lane in &trace.lanes {
             if let Some(name) = lane.name.strip_prefix(VALUE) {
-                // The named events are the summary.
-                let points = lane.events.iter().filter(|event| event.name.is_empty());
+                // The named events are the summary. The others may be means, so the curve ends with the last value.
+                let points = lane.events.iter().filter(|event| matches!(event.name.as_str(), "" | "last"));
                 samples.entry((name, trace.rank, trace.epoch)).or_default().extend(points);
             } else if lane.name == STEPS_TRACK {
                 steps.entry(trace.epoch).or_default().extend(lane.events.iter().filter_map(Step::of));
@@ -32,6 +32,7 @@ pub(super) fn series(traces: &[wire::RankTrace]) -> Value {
     let limit = (MAX_POINTS / samples.len().max(1)).clamp(1, MAX_SERIES_POINTS);
     let series = samples.into_iter().map(|((name, rank, attempt), mut events)| {
         events.sort_by_key(|event| event.begin_unix_ns);
+        events.dedup_by_key(|event| (event.begin_unix_ns, event.bytes));
         let points = points(&events, steps.get(&attempt).map_or(&[], Vec::as_slice), limit);
         json!({ "name": name, "rank": rank, "attempt": attempt, "points": points })
     });
@@ -66,15 +67,16 @@ fn step_at(steps: &[Step], ns: u64) -> Option<u64> {
     neighbours.min_by_key(|step| step.end_ns.abs_diff(ns)).map(|step| step.number)
 }
 
-/// At most `limit` points, each the mean of consecutive samples.
+/// At most `limit` means of consecutive samples, and then the last sample, which the legend shows.
 fn points(samples: &[&wire::TraceEvent], steps: &[Step], limit: usize) -> Vec<Point> {
     let point = |group: &[&wire::TraceEvent]| {
         let mean = group.iter().map(|sample| f64::from_bits(sample.bytes)).sum::<f64>() / group.len() as f64;
         let middle = group[group.len() / 2];
-        let step = step_at(steps, middle.begin_unix_ns).or(value_step(middle));
+        let step = value_step(middle).or_else(|| step_at(steps, middle.begin_unix_ns));
         (middle.begin_unix_ns / 1_000_000, mean.is_finite().then_some(mean), step)
     };
-    samples.chunks(samples.len().div_ceil(limit).max(1)).map(point).collect()
+    let (earlier, last) = samples.split_at(samples.len().saturating_sub(1));
+    earlier.chunks(earlier.len().div_ceil(limit).max(1)).chain(last.chunks(1)).map(point).collect()
 }
 
 #[cfg(test)]
@@ -122,10 +124,22 @@ mod tests {
     }
 
     #[test]
+    fn a_curve_of_means_ends_with_the_last_value() {
+        let last = |ms, value| wire::TraceEvent { name: "last".into(), ..sample(ms, value) };
+        let points =
+            |events| series(&[trace(1, vec![("value: loss", events)])])["series"][0]["points"].clone();
+        assert_eq!(points(vec![sample(5, 4.0), last(9, 3.0)]), json!([[5, 4.0, null], [9, 3.0, null]]));
+        assert_eq!(points(vec![sample(5, 4.0), last(5, 4.0)]), json!([[5, 4.0, null]]));
+    }
+
+    #[test]
     fn long_series_are_averaged() {
         let samples = [sample(1, 1.0), sample(2, 2.0), sample(3, 6.0), sample(4, 5.0), sample(5, 6.0)];
         let samples: Vec<_> = samples.iter().collect();
-        assert_eq!(points(&samples, &[], 2), [(2, Some(3.0), None), (5, Some(5.5), None)]);
+        assert_eq!(
+            points(&samples, &[], 2),
+            [(2, Some(1.5), None), (4, Some(5.5), None), (5, Some(6.0), None)]
+        );
         assert_eq!(points(&[], &[], 2), []);
     }
 }
