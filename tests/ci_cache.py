@@ -46,14 +46,11 @@ def walk(directory: Path) -> Iterator[Path]:
 
 
 def third_party_crates(clone: Path, directory: Path) -> list[Path]:
-    """Cargo names all files of a build unit with one hash. It still checks each unit's fingerprint before reuse."""
+    """Cargo keeps all files of a package in one directory. It still checks each unit's fingerprint before reuse."""
     lock = (clone / "Cargo.lock").read_text(encoding="utf-8")
     packages = re.findall(r'^name = "(.+)"\nversion = .*\n(source = )?', lock, re.MULTILINE)
     names = {name for name, source in packages if source} - {name for name, source in packages if not source}
-    units = [path for path in directory.glob(".fingerprint/*") if path.name.rpartition("-")[0] in names]
-    hashes = {unit.name.rpartition("-")[2] for unit in units}
-    outputs = [path for path in directory.glob("deps/*") if path.stem.rpartition("-")[2] in hashes]
-    return outputs + [file for unit in units for top in (unit, directory / "build" / unit.name) for file in walk(top)]
+    return [file for name in sorted(names) for file in walk(directory / "build" / name)]
 
 
 def third_party_packages(_clone: Path, directory: Path) -> list[Path]:

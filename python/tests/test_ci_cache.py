@@ -14,20 +14,20 @@ ci_cache = importlib.util.module_from_spec(SPEC)
 SPEC.loader.exec_module(ci_cache)
 
 LOCK = 'name = "a-lib"\nversion = "1"\nsource = "registry"\n\nname = "ours"\nversion = "1"\ndependencies = []\n'
-RLIB = "target/debug/deps/liba_lib-11.rlib"
+RLIB = "target/debug/build/a-lib/11/out/liba_lib-11.rlib"
 TORCH = ".venv/lib/python3/site-packages/torch/__init__.py"
 THIRD_PARTY = {
     RLIB,
     TORCH,
-    "target/debug/.fingerprint/a-lib-11/lib",
-    "target/debug/build/a-lib-11/out/a.rs",
+    "target/debug/build/a-lib/11/fingerprint/lib",
+    "target/debug/build/a-lib/12/out/a.rs",
     ".venv/bin/mypy",
 }
 OURS = {
     "target/debug/ff",
-    "target/debug/deps/libours-22.rlib",
-    "target/debug/.fingerprint/ours-22/lib",
-    "target/debug/build/ours-22/output",
+    "target/debug/build/ours/22/out/libours-22.rlib",
+    "target/debug/build/ours/22/fingerprint/lib",
+    "target/debug/build/ours/23/run/stdout",
     ".venv/lib/python3/site-packages/firefly/__init__.py",
     ".venv/lib/python3/site-packages/firefly-names.pth",
 }
@@ -73,9 +73,9 @@ def test_only_third_party_files_are_restored(filled: Path) -> None:
 @pytest.mark.parametrize(
     "damage",
     [
-        lambda entry: (entry / "files/deps/liba_lib-11.rlib").write_text("other"),
-        lambda entry: (entry / "files/deps/liba_lib-11.rlib").unlink(),
-        lambda entry: (entry / "files/deps/libours-22.rlib").touch(),
+        lambda entry: (entry / "files/build/a-lib/11/out/liba_lib-11.rlib").write_text("other"),
+        lambda entry: (entry / "files/build/a-lib/11/out/liba_lib-11.rlib").unlink(),
+        lambda entry: (entry / "files/build/libours-22.rlib").touch(),
         lambda entry: (entry / "record.json").write_text("{"),
         lambda entry: (entry / "record.json").write_text("[]"),
         lambda entry: shutil.rmtree(entry / "files"),

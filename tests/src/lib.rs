@@ -37,14 +37,9 @@ pub const HANG: Duration = Duration::from_secs(600);
 
 /// The `ff` binary under test.
 pub fn ff() -> PathBuf {
-    let mut dir = std::env::current_exe().expect("the test's own file");
-    dir.pop();
-    if dir.ends_with("deps") {
-        dir.pop();
-    }
-    let ff = dir.join("ff");
-    assert!(ff.exists(), "{} is not built: run `make build`", ff.display());
-    ff
+    let test = std::env::current_exe().expect("the test's own file");
+    let ff = test.ancestors().map(|directory| directory.join("ff")).find(|ff| ff.is_file());
+    ff.unwrap_or_else(|| panic!("there is no ff above {}: run `make build`", test.display()))
 }
 
 /// The project's folder.

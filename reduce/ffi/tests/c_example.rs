@@ -7,7 +7,7 @@ fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).to_path_buf()
 }
 
-/// Where cargo put libffreduce.so: next to this test, or one folder up.
+/// Where `make build` put libffreduce.so: in a folder above this test.
 fn library_folder() -> PathBuf {
     let mut folder = std::env::current_exe().unwrap();
     while folder.pop() {
