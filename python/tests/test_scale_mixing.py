@@ -281,6 +281,23 @@ def test_a_count_that_may_be_clamped_is_right_or_refused():
     run(2, body)
 
 
+def test_the_trial_sees_more_than_a_small_microbatch():
+    def balanced(output, target):
+        return (loss := F.mse_loss(output, target)) / loss.detach()
+
+    def first_two(output, target):
+        return F.mse_loss(output, target) + output[:2].square().mean()
+
+    def body(rank):
+        for loss in balanced, first_two:
+            running = scale.start("dp=2 microbatch=2")
+            running.shard(tower(), sgd, loss)
+            with pytest.raises(scale.PlanError, match="neither a mean nor a sum"):
+                running.step(default_collate(pairs(12)[rank::2]))
+
+    run(2, body)
+
+
 def test_noise_that_all_ranks_share_is_refused():
     def noisy(generator, as_input):
         def body(model, inputs, target, step):

@@ -29,7 +29,8 @@ from .world import gather, restored_generators
 
 __all__ = ["Forward", "SavedBuffers", "Trial", "disable_randomness", "without_activations"]
 
-_MAX_SAMPLES = 8
+# Halves of one sample would hide a term that takes the first two.
+_MIN_SAMPLES, _MAX_SAMPLES = 5, 8
 # The samples come from one rank. If they have no labels, those of the next are tried, up to so many.
 _MAX_SOURCES = 3
 _RANDOM_SETTINGS = ("dropout", "drop_prob", "drop_rate", "layerdrop", "jitter_noise")
@@ -45,8 +46,8 @@ class _Result:
 
     size: Size
     losses: list[float] = field(default_factory=list)
-    terms: list[tuple[str, Kind, float | None, float]] = field(default_factory=list)
-    """The name, the kind that the graph suggests, the count and the value."""
+    terms: list[tuple[str, Kind, float | None, float, float]] = field(default_factory=list)
+    """The name, the kind that the graph suggests, the count, the value, and a divisor that should be a constant."""
     outputs: list[torch.Tensor] = field(default_factory=list)
     changes: dict[str, torch.Tensor] = field(default_factory=dict)
     """What the pass added to buffers."""
@@ -138,7 +139,7 @@ class Trial:
 
     def _pieces(self, batch: Any, samples: int, limit: int) -> bytes | None:
         """Returns a few samples and their two halves, each with its size. None means that the batch cannot be split."""
-        number = min(samples, max(limit, 2), _MAX_SAMPLES)
+        number = min(samples, max(limit, _MIN_SAMPLES), _MAX_SAMPLES)
         # Unequal halves reveal wrong counts, but some models cannot take a single sample.
         first = max((number - 1) // 2, min(number // 2, 2))
         with suppress(PlanError, pickle.PicklingError, TypeError, AttributeError):
@@ -243,8 +244,9 @@ class Trial:
             self._weighting.rules.note_trial(terms, result.size)
             for term in terms:
                 if term.kind is not Kind.CONSTANT:
+                    value = term.factor * number(mode.values[term.owner])
                     result.terms.append(
-                        (term.name, term.kind, term.count, term.factor * number(mode.values[term.owner]))
+                        (term.name, term.kind, term.count, value, 1 if term.recounted else term.divisor)
                     )
         return result
 
@@ -276,10 +278,16 @@ class Trial:
         # A collator may put its own count into the batch, where it is not divided with the samples.
         given = [float(each) for each in Flat(batch) if isinstance(each, int | float) or getattr(each, "ndim", 1) == 0]
         for terms in zip(*(each.terms for each in results), strict=True):
-            names, suggested, counts, values = zip(*terms, strict=True)
+            names, suggested, counts, values, divisors = zip(*terms, strict=True)
             own = {} if None in counts else {Kind.MEAN: list(counts[1:])}
             kind = Kind.COUPLED if Kind.COUPLED in suggested else _fit(values, own | means, tolerance)
-            if kind is Kind.SUM and names[0].startswith("Div") and set(counts) == {1}:
+            # A term that is divided by its own value is 1 in every piece, so its values fit any mean. A divisor that
+            # equals a piece's number of samples is not listed.
+            if kind is Kind.MEAN and not math.isclose(
+                min(others := set(divisors) - {1} or {1}), max(others), rel_tol=tolerance
+            ):
+                kind = Kind.COUPLED
+            elif kind is Kind.SUM and names[0].startswith("Div") and set(counts) == {1}:
                 # These samples cannot show whether the divisor is a count that was clamped to 1.
                 kind = None
             elif kind is Kind.SUM and counts[0] in given:
