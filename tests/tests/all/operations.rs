@@ -2,7 +2,7 @@
 //! programs.
 
 use firefly_local::Shape;
-use firefly_tests::Cluster;
+use firefly_tests::{Cluster, eventually};
 use serde_json::Value;
 use std::path::Path;
 
@@ -122,4 +122,23 @@ fn servers_that_are_started_from_a_shell_have_descriptors_for_many_mounts() {
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
     let numbers: Vec<&str> = line.split_whitespace().collect();
     assert_eq!(numbers[0], numbers[1], "soft and hard limit");
+}
+
+#[test]
+fn a_command_that_waits_outlasts_a_restart_of_the_manager() {
+    let cluster = Cluster::start();
+    let file = cluster.dir().join("file");
+    std::fs::write(&file, vec![1; 8 << 20]).unwrap();
+    cluster.ff(&["fs", "put", file.to_str().unwrap(), "/file"]).ok();
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| cluster.ff(&["fs", "scrub", "start", "--rate", "1MiB", "--wait"]));
+        let is_scrubbing = |worker: &Value| worker["name"] == "scrub" && worker["state"] == "working";
+        eventually("the scrub runs", || {
+            waiting.is_finished() || json(&cluster, &["workers"]).as_array().unwrap().iter().any(is_scrubbing)
+        });
+        assert!(cluster.local.kill_role("manager").unwrap());
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        cluster.local.start_role(&firefly_tests::ff(), "manager").unwrap();
+        waiting.join().unwrap().ok();
+    });
 }

@@ -12,11 +12,11 @@ use firefly_proto::mgmtd::{
     Counter, ListWorkersReply, ListWorkersRequest, PublicState, Rebalance, RoutingTable, Scrub,
     ScrubProgress, ServerReport, WorkerInfo, WorkerState,
 };
-use firefly_types::ByteSize;
+use firefly_types::{Backoff, ByteSize};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use std::io::IsTerminal;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often progress is asked for.
 const POLL: Duration = Duration::from_millis(250);
@@ -71,6 +71,14 @@ pub(super) async fn wait_for(
     global: &Global,
     done: impl Fn(&RoutingTable) -> bool,
 ) -> Result<()> {
+    wait_for_worker(name, global, |table, _| done(table)).await
+}
+
+async fn wait_for_worker(
+    name: &str,
+    global: &Global,
+    done: impl Fn(&RoutingTable, Option<&WorkerInfo>) -> bool,
+) -> Result<()> {
     let context = global.open()?;
     let (mut manager, mut operator) = (context.manager().await?, context.operator().await?);
     let is_shown = !global.json && std::io::stderr().is_terminal();
@@ -80,11 +88,23 @@ pub(super) async fn wait_for(
     }
     bar.set_prefix(name.to_owned());
     // A worker looks every half second: what it says before that is about the time before the order.
-    let mut blocked = 0;
+    let (mut blocked, mut answered_at) = (0, Instant::now());
     loop {
-        let worker = workers(&mut operator).await?.into_iter().find(|w| w.name == name);
-        let table = routing(&mut manager).await?;
-        if done(&table) {
+        let poll = async { anyhow::Ok((workers(&mut operator).await?, routing(&mut manager).await?)) };
+        let (all, table) = match poll.await {
+            Ok(found) => found,
+            // The work continues under the next leader.
+            Err(_) if answered_at.elapsed() < Backoff::CLUSTER.total => {
+                tokio::time::sleep(POLL).await;
+                continue;
+            }
+            Err(error) => {
+                return Err(error.context(format!("cannot follow the {name}; `ff fs workers` shows it")));
+            }
+        };
+        answered_at = Instant::now();
+        let worker = all.into_iter().find(|w| w.name == name);
+        if done(&table, worker.as_ref()) {
             bar.finish_and_clear();
             return match worker.filter(|_| global.json) {
                 Some(worker) => print(&worker_json(&worker)),
@@ -171,22 +191,11 @@ pub(super) async fn rebalance(stop: bool, wait: bool, global: &Global) -> Result
         return Ok(());
     }
     // What the order began shows as moves, or as a worker at work; both end.
-    let mut operator = global.open()?.operator().await?;
-    loop {
-        wait_for_nothing_moving(global).await?;
-        let worker = workers(&mut operator).await?.into_iter().find(|w| w.name == "rebalance");
-        match worker {
-            Some(w) if w.state() == WorkerState::Idle => {
-                return if global.json { print(&worker_json(&w)) } else { Ok(()) };
-            }
-            _ => tokio::time::sleep(POLL).await,
-        }
-    }
-}
-
-async fn wait_for_nothing_moving(global: &Global) -> Result<()> {
-    let quiet = Global { json: false, ..global.clone() };
-    wait_for("rebalance", &quiet, |table| table.chains.iter().all(|c| c.moving.is_none())).await
+    let is_over = |table: &RoutingTable, worker: Option<&WorkerInfo>| {
+        table.chains.iter().all(|c| c.moving.is_none())
+            && worker.is_some_and(|w| w.state() == WorkerState::Idle)
+    };
+    wait_for_worker("rebalance", global, is_over).await
 }
 
 /// Runs `ff fs scrub …`.
