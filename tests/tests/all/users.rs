@@ -198,3 +198,21 @@ fn a_user_with_a_token_works_remotely_and_across_a_failover() {
     user(&["job", "ls"]).fails(1, "this token was revoked");
     assert!(!cluster.ff(&["token", "ls"]).ok().contains("nobody"));
 }
+
+#[test]
+fn top_shows_a_user_their_own_jobs_beside_those_of_others() {
+    let cluster = Cluster::start();
+    // SAFETY: no arguments, no memory.
+    let ids = unsafe { format!("{}:{}", libc::geteuid(), libc::getegid()) };
+    let token = |name, role| create_token(&cluster, &[name, "--uid", &ids, "--role", role]);
+    let (ann, bob, operator) = (token("ann", "user"), token("bob", "user"), token("olga", "operator"));
+    let user = |token: &str, args: &[&str]| with_token(&cluster, cluster.dir(), token, args).ok();
+    for token in [&ann, &bob] {
+        let job = user(token, &["job", "submit", "sleep", "600"]);
+        user(token, &["job", "wait", "--running", job.trim()]);
+    }
+    for (token, expected) in [(&ann, [true, false]), (&operator, [true, true])] {
+        let shown = user(token, &["job", "top"]);
+        assert_eq!(["ann", "bob"].map(|name| shown.contains(name)), expected, "{shown}");
+    }
+}

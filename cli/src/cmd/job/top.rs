@@ -7,9 +7,10 @@ use anyhow::Result;
 use firefly_console::table::table;
 use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use firefly_proto::scheduler::{Attempt, Job, JobState, ListJobsRequest, Used};
-use firefly_types::ByteSize;
+use firefly_proto::scheduler::{Attempt, GetJobRequest, Job, JobState, ListJobsRequest, Used};
+use firefly_proto::status::from_status;
 use firefly_types::text::visible;
+use firefly_types::{ByteSize, ErrorKind};
 use scheduler_client::{is_final, label, ran};
 use serde_json::json;
 use std::collections::{BTreeMap, VecDeque};
@@ -217,14 +218,32 @@ async fn selected_jobs(
     if let Some(job) = job {
         return Ok(vec![super::get(scheduler, job).await?]);
     }
-    let request = ListJobsRequest { brief: true, ..Default::default() };
-    let listed = firefly_context::list_jobs(scheduler, request, |job| job.state() == JobState::Running)
-        .await
-        .map_err(|s| sentence(&s))?;
+    match running_jobs(scheduler, false).await {
+        // The user role sees other users' jobs in the queue, but not their usage.
+        Err(status) if from_status(&status).kind == ErrorKind::PermissionDenied => {
+            running_jobs(scheduler, true).await
+        }
+        jobs => jobs,
+    }
+    .map_err(|s| sentence(&s))
+}
+
+/// The newest running jobs of all users, or the caller's `own`.
+async fn running_jobs(
+    scheduler: &mut SchedulerClient<Authenticated>,
+    own: bool,
+) -> Result<Vec<Job>, tonic::Status> {
+    let request = ListJobsRequest { brief: true, own, ..Default::default() };
+    let listed =
+        firefly_context::list_jobs(scheduler, request, |job| job.state() == JobState::Running).await?;
     let mut jobs = Vec::new();
     for job in listed.iter().rev().take(MAX_JOBS) {
         // A job listing has no usage data.
-        jobs.push(super::get(scheduler, &label(job)).await?);
+        match scheduler.get_job(GetJobRequest { job: label(job) }).await {
+            // A job token reaches only some of its user's jobs.
+            Err(status) if own && from_status(&status).kind == ErrorKind::PermissionDenied => {}
+            reply => jobs.push(reply?.into_inner()),
+        }
     }
     Ok(jobs)
 }
