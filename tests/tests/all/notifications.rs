@@ -73,7 +73,8 @@ fn a_job_is_announced_by_webhook_and_by_mail_and_never_waits_for_either() {
     assert_eq!(next().0, "start j2");
     let (event, body) = next();
     assert_eq!((event.as_str(), &body["name"], &body["exit_code"]), ("fail j2", &name.into(), &3.into()));
-    assert!(!body["text"].as_str().unwrap().contains('<'));
+    let text = body["text"].as_str().unwrap();
+    assert!(!text.contains('<') && text.contains("exited with code 3"), "{text}");
     let subject = format!("[-s][Job j2 ({name}) failed][a@example.org]");
     eventually("the mail arrives", || {
         std::fs::read_to_string(&mailbox).unwrap_or_default().contains(&subject)

@@ -162,7 +162,13 @@ impl Notifier {
         };
         let subject = format!("Job {id} ({}) {verb}", spec.name);
         let lines = incident.map_or(&[][..], |incident| &incident.lines);
-        let text = lines.iter().fold(subject.clone(), |text, line| format!("{text}\n{line}"));
+        // Chat services show only this field, in a channel that several users may share.
+        let mut headline = format!("Job {id} ({}) of {} {verb}", spec.name, spec.user);
+        if event == "fail" {
+            let member = if job.array.is_some() { format!("{}: ", job.label()) } else { String::new() };
+            headline += &format!(": {member}{}", job.reason);
+        }
+        let text = lines.iter().fold(headline, |text, line| format!("{text}\n{line}"));
         let json = serde_json::json!({
             "text": without_markup(&text),
             "event": event,
