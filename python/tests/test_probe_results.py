@@ -21,11 +21,12 @@ def test_tensorboard_scalars_are_exact_distinct_and_limited(ranks, tmp_path):  #
             writer.add_text("text", "no scalar")
             for layer in range(40):
                 writer.add_scalar(f"{'é' * 30}/{layer}/{'x' * 30}", layer)
+            writer.add_scalar("reward", 3)
             writer.add_scalar("val/<b>acc</b>", 0.5, new_style=True)
 
     ranks(program)
     values = probed.values(tmp_path)
-    assert values["loss"][-3:] == [-1, 499, 499] and len(values) == 17
+    assert values["loss"][-3:] == [-1, 499, 499] and values["reward"] == [3] and len(values) == 18
     assert "omitted metrics" in dict(probed.tracks(tmp_path))
     assert [values[name] for name in ("pair/a", "pair/b", "val/<b>acc</b>")] == [[1], [2], [0.5]]
 

@@ -55,7 +55,7 @@ class Scalars:
             if self.is_muted or not isinstance(name, str) or not isinstance(value, Real) or name in reported:
                 continue
             curves = self._curves[bool(_EVALUATION.search(name))]
-            is_main = name.lower().endswith(("loss", "acc", "accuracy"))
+            is_main = name.lower().endswith(("loss", "acc", "accuracy", "reward"))
             if name not in curves and len(curves) < (_MAX_WITH_MAIN_METRICS if is_main else _MAX_METRICS):
                 curves[name] = trace.Curve(name)
             if curve := curves.get(name):

@@ -59,7 +59,7 @@ fn best(name: &str) -> Option<&'static str> {
     has(LOW_WORDS)
         .then_some("min")
         .or(has(HIGH_WORDS).then_some("max"))
-        .filter(|_| !has("neg negative scale weight"))
+        .filter(|_| !has("neg negative scale weight std var variance"))
 }
 
 fn with_values(words: impl Iterator<Item = String>) -> Vec<String> {
@@ -218,6 +218,7 @@ mod tests {
     fn only_whole_words_say_which_value_is_best() {
         let names = ["Loss/val", "top5_error", "val_acc1", "eval_f1", "power", "learning_rate"];
         assert_eq!(names.map(best), [Some("min"), Some("min"), Some("max"), Some("max"), None, None]);
+        assert_eq!(["reward", "reward_std", "frac_reward_zero_std"].map(best), [Some("max"), None, None]);
     }
 
     #[test]

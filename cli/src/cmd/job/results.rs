@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const STATISTICS: [&str; 3] = ["last", "min", "max"];
-const MAX_DEFAULT_COLUMNS: usize = 6;
+const MAX_DEFAULT_METRICS: usize = 3;
 /// A node that is down must not delay a job's status.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -112,8 +112,9 @@ pub(super) async fn run(
         chosen.extend(STATISTICS.into_iter().filter(is_shown).map(|part| (name.as_str(), part)));
     }
     if args.metric.is_empty() && !args.csv {
-        chosen.sort_by_key(|(name, _)| !name.to_lowercase().contains("val"));
-        chosen.truncate(MAX_DEFAULT_COLUMNS);
+        let names = default_metrics(&goals);
+        chosen.retain(|(name, _)| names.contains(name));
+        chosen.sort_by_key(|(name, _)| !is_validation(name));
     }
     // The jobs may have only just started.
     if let Some(text) = args.sort.as_ref().filter(|_| !goals.is_empty()) {
@@ -138,6 +139,19 @@ pub(super) async fn run(
         println!("{out}\n{}", available(&goals));
     }
     Ok(())
+}
+
+fn is_validation(name: &str) -> bool {
+    name.to_lowercase().contains("val")
+}
+
+/// The main loss and the main score, and then others. Those of validation come first, and then short names.
+fn default_metrics(goals: &Goals) -> Vec<&str> {
+    let mut metrics = Vec::from_iter(goals.iter().filter_map(|(name, best)| Some((name.as_str(), (*best)?))));
+    metrics.sort_by_key(|(name, _)| (!is_validation(name), name.len()));
+    let main = ["min", "max"].map(|goal| metrics.iter().copied().find(|(_, best)| *best == goal));
+    metrics.sort_by_key(|metric| !main.contains(&Some(*metric)));
+    metrics.into_iter().take(MAX_DEFAULT_METRICS).map(|(name, _)| name).collect()
 }
 
 /// A CSV cell that no spreadsheet runs as a formula.
@@ -227,6 +241,14 @@ fn rows(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_default_metrics_have_the_main_loss_and_the_main_score() {
+        let losses = ["aux_loss", "backward loss", "loss", "policy_loss"].map(|name| (name, Some("min")));
+        let others = [("lr", None), ("reward", Some("max")), ("rewards/format/mean", Some("max"))];
+        let goals = losses.into_iter().chain(others).map(|(name, best)| (name.to_owned(), best)).collect();
+        assert_eq!(default_metrics(&goals), ["loss", "reward", "aux_loss"]);
+    }
 
     #[test]
     fn text_never_becomes_a_formula_and_numbers_stay_numbers() {
