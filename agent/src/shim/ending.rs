@@ -74,12 +74,21 @@ impl Shim {
             return exit;
         }
         self.await_output_files(since);
-        let Some(loss) =
-            self.streams.file_error(deadline).or_else(|| self.await_changes(since).map(|loss| (loss, true)))
-        else {
-            return exit;
-        };
-        let (loss, is_storage_fault) = (clean(&loss.0), loss.1);
+        let loss = self.file_loss(deadline).or_else(|| self.await_changes(since).map(|loss| (loss, true)));
+        loss.map_or(exit, |loss| self.report_loss(loss))
+    }
+
+    /// Why the output files lack output at `deadline`, and whether that is the cluster's fault.
+    pub(super) fn file_loss(&self, deadline: Instant) -> Option<(String, bool)> {
+        const BLOCKED: &str =
+            "its output file is incomplete, because writing to it is blocked; check its file system";
+        let is_blocked = !self.streams.flush_files(deadline) && self.can_succeed();
+        self.streams.file_error().or_else(|| is_blocked.then(|| (BLOCKED.into(), false)))
+    }
+
+    /// Returns the exit that replaces the command's success.
+    pub(super) fn report_loss(&mut self, (loss, is_storage_fault): (String, bool)) -> Exit {
+        let loss = clean(&loss);
         self.streams.log(&format!("ff: the command exited with code 0, but {loss}"));
         self.output_loss = Some((loss, is_storage_fault));
         (Some(EXIT_OUTPUT_LOST), None)

@@ -112,8 +112,8 @@ impl JobPaths {
                 let (was_too_late, file) = answer.map_err(failed)?;
                 let file = file.ok_or_else(|| failed(rustix::io::Errno::MFILE.into()))?;
                 let is_on_fs3 = crate::mounts::has_file(&prepare.mount_source, &file);
-                let mut file = OutputFile::new(file, path.clone(), self.user.clone()).map_err(failed)?;
-                (file.is_on_fs3, file.is_required) = (is_on_fs3, true);
+                let file =
+                    OutputFile::new(file, path.clone(), self.user.clone(), is_on_fs3).map_err(failed)?;
                 streams.add_file(targets, &file);
                 if was_too_late > 0 {
                     streams.log(&format!(

@@ -691,6 +691,12 @@ impl Shim {
         self.await_reader();
         let deadline = self.flush_deadline();
         self.streams.close_files(deadline);
+        // The default file may have taken over from the attached command only now.
+        if exit == Some((Some(0), None))
+            && let Some(loss) = self.file_loss(deadline)
+        {
+            self.status.exit_code = self.report_loss(loss).0;
+        }
         self.status.out_of_memory = starved.is_some();
         self.prepare.cell.iter().for_each(RankCgroup::remove);
         self.evidence.conclude(&self.prepare, &mut self.status);

@@ -5,7 +5,7 @@
 use crate::files::Prepare;
 use crate::sys::{self, Credentials};
 use rustix::process::geteuid;
-use scheduler_job::{OutputNames, OutputSource, default_output_name};
+use scheduler_job::{OutputNames, OutputSource, default_output_name, mount_points};
 use std::cell::LazyCell;
 use std::fs::File;
 use std::io::{self, Write};
@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 
 /// Maximum buffered output. Beyond it the rank blocks, as if it wrote to the file itself.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
+/// If a user may create the default file nowhere, the job's log stands in for this much output of all its ranks.
+const MAX_LOG_ONLY_BYTES: usize = 1 << 20;
 
 /// A handle to the output file's writer thread.
 #[derive(Clone)]
@@ -24,9 +26,11 @@ pub(crate) struct OutputFile {
     bytes: mpsc::Sender<Vec<u8>>,
     buffered: Arc<AtomicUsize>,
     failure: Arc<OnceLock<Failure>>,
-    pub(super) is_on_fs3: bool,
-    /// The job has named the file, so it cannot succeed without it.
-    pub(super) is_required: bool,
+    /// All bytes that it has been given.
+    total: Arc<AtomicUsize>,
+    is_on_fs3: Arc<AtomicBool>,
+    /// The output that the rank may have if its user has no place for the file.
+    max_log_only_bytes: usize,
 }
 
 /// The file that keeps the output of a job without `--output`. It is in the user's home directory if the job's working
@@ -35,12 +39,16 @@ pub(super) struct DefaultFile {
     pub(super) name: String,
     directory: PathBuf,
     user: Option<Credentials>,
+    is_on_fs3: bool,
+    ranks: usize,
 }
 
 impl DefaultFile {
     pub(super) fn new(prepare: &Prepare, user: Option<Credentials>) -> Self {
         let name = default_output_name(prepare.job, prepare.array.zip(prepare.array_index));
-        Self { name, directory: prepare.working_directory.clone().into(), user }
+        let directory = PathBuf::from(&prepare.working_directory);
+        let is_on_fs3 = mount_points(&prepare.mount_source).iter().any(|root| directory.starts_with(root));
+        Self { name, directory, user, is_on_fs3, ranks: prepare.world_size.max(1) as usize }
     }
 }
 
@@ -63,19 +71,26 @@ fn open_private(path: &Path) -> io::Result<File> {
 struct Failure {
     message: String,
     kind: io::ErrorKind,
+    was_open: bool,
     is_reported: AtomicBool,
 }
 
 impl OutputFile {
     /// `file` is open at `path`. The user's quota applies to the writes.
-    pub(crate) fn new(file: File, path: PathBuf, user: Option<Credentials>) -> io::Result<Self> {
-        Self::start(user, move || (path, Ok(file)))
+    pub(crate) fn new(
+        file: File,
+        path: PathBuf,
+        user: Option<Credentials>,
+        is_on_fs3: bool,
+    ) -> io::Result<Self> {
+        Self::start(user, Arc::new(is_on_fs3.into()), move || (path, Ok(file)))
     }
 
     /// The job's default output file. It is created at the first write, so that a silent job leaves nothing behind.
     pub(super) fn default_of(job: DefaultFile) -> io::Result<Self> {
-        let DefaultFile { name, directory, user } = job;
-        Self::start(user, move || {
+        let DefaultFile { name, directory, user, is_on_fs3, ranks } = job;
+        let is_on_fs3 = Arc::new(AtomicBool::new(is_on_fs3));
+        let file = Self::start(user, is_on_fs3.clone(), move || {
             let path = directory.join(&name);
             let opened = open_private(&path);
             let fallback =
@@ -83,12 +98,15 @@ impl OutputFile {
                     let path = Path::new(&home).join(&name);
                     open_private(&path).ok().map(|file| (path, Ok(file)))
                 });
+            is_on_fs3.fetch_and(fallback.is_none(), Ordering::Relaxed);
             fallback.unwrap_or((path, opened))
-        })
+        })?;
+        Ok(Self { max_log_only_bytes: MAX_LOG_ONLY_BYTES / ranks, ..file })
     }
 
     fn start(
         user: Option<Credentials>,
+        is_on_fs3: Arc<AtomicBool>,
         open: impl FnOnce() -> (PathBuf, io::Result<File>) + Send + 'static,
     ) -> io::Result<Self> {
         let (bytes, inbox) = mpsc::channel::<Vec<u8>>();
@@ -99,8 +117,9 @@ impl OutputFile {
             bytes,
             buffered: buffered.clone(),
             failure: failure.clone(),
-            is_on_fs3: false,
-            is_required: false,
+            total: Arc::default(),
+            is_on_fs3,
+            max_log_only_bytes: 0,
         };
         std::thread::Builder::new().spawn(move || {
             let _ = started.send(user.map_or(Ok(()), |user| sys::become_user_here(&user)));
@@ -109,10 +128,11 @@ impl OutputFile {
                 let (path, file) = &*target;
                 let fail = |e: &io::Error| {
                     let message = format!(
-                        "cannot write to {}: {e}; the remaining output is in the job log",
+                        "cannot write to {}: {e}; the job log keeps a limited part of the output; choose another file with --output",
                         path.display()
                     );
-                    failure.get_or_init(|| Failure { message, kind: e.kind(), is_reported: false.into() });
+                    let (kind, was_open) = (e.kind(), file.is_ok());
+                    failure.get_or_init(|| Failure { message, kind, was_open, is_reported: false.into() });
                 };
                 match file.as_ref() {
                     _ if failure.get().is_some() => {}
@@ -135,6 +155,7 @@ impl OutputFile {
         if bytes.is_empty() {
             return;
         }
+        self.total.fetch_add(bytes.len(), Ordering::Relaxed);
         self.buffered.fetch_add(bytes.len(), Ordering::Release);
         // Fails only if the writer thread has exited, and then nothing can be written.
         let _ = self.bytes.send(bytes.to_vec());
@@ -148,10 +169,16 @@ impl OutputFile {
 
     /// The write error that fails the job, and whether it is the cluster's fault. A FIFO's reader is free to leave.
     pub(super) fn error(&self) -> Option<(String, bool)> {
-        let Failure { message, kind, .. } = self.failure.get()?;
-        let is_users = matches!(kind, io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge);
-        (self.is_required && *kind != io::ErrorKind::BrokenPipe)
-            .then(|| (message.clone(), self.is_on_fs3 && !is_users))
+        let Failure { message, kind, was_open, .. } = self.failure.get()?;
+        let is_users =
+            !was_open || matches!(kind, io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge);
+        let is_in_log = !was_open && self.total.load(Ordering::Relaxed) <= self.max_log_only_bytes;
+        (!is_in_log && *kind != io::ErrorKind::BrokenPipe)
+            .then(|| (message.clone(), self.is_on_fs3() && !is_users))
+    }
+
+    pub(super) fn is_on_fs3(&self) -> bool {
+        self.is_on_fs3.load(Ordering::Relaxed)
     }
 
     /// Waits until all output is written. Returns false if the deadline comes first.
@@ -226,7 +253,7 @@ mod tests {
         let open = |path: PathBuf, truncate: bool| {
             let request =
                 Request::Output { path: path.clone(), truncate_before: truncate.then_some(Duration::MAX) };
-            OutputFile::new(request.answer()?.1.unwrap(), path, None)
+            OutputFile::new(request.answer()?.1.unwrap(), path, None, false)
         };
         let deadline = Instant::now() + Duration::from_secs(60);
         for (truncate, text, all) in [(true, "one\n", "one\n"), (false, "two\n", "one\ntwo\n")] {

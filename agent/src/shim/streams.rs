@@ -203,18 +203,17 @@ impl Streams {
     }
 
     /// Returns whether the files have all output by `deadline`.
-    fn flush_files(&self, deadline: Instant) -> bool {
+    pub(super) fn flush_files(&self, deadline: Instant) -> bool {
         self.files.iter().flatten().all(|file| file.flush(deadline))
     }
 
     /// Whether the files on fs3 have all output so far.
     pub(super) fn is_written_to_fs3(&self) -> bool {
-        self.files.iter().flatten().all(|file| !file.is_on_fs3 || file.flush(Instant::now()))
+        self.files.iter().flatten().all(|file| !file.is_on_fs3() || file.flush(Instant::now()))
     }
 
-    /// As [`OutputFile::error`], once the files have all output or `deadline` has passed.
-    pub(super) fn file_error(&self, deadline: Instant) -> Option<(String, bool)> {
-        self.flush_files(deadline);
+    /// As [`OutputFile::error`].
+    pub(super) fn file_error(&self) -> Option<(String, bool)> {
         self.files.iter().flatten().find_map(OutputFile::error)
     }
 

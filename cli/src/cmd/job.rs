@@ -209,7 +209,7 @@ pub enum JobCommand {
     /// Resubmit a job as a new job with the same specification, and print its ID
     ///
     /// Options, and a command after `--`, override the specification. A job with a code snapshot gets a new copy of
-    /// the same code, without the first run's results.
+    /// the same code, without the first run's results. An output file with a fixed name is appended to.
     Rerun {
         /// Job ID or name
         job: String,

@@ -712,8 +712,14 @@ pub fn once_more(job: wire::Job) -> Option<wire::JobSpec> {
         parts.flat_map(|part| part.iter().collect::<Vec<_>>()).chain(job.array_index).collect();
     // Who submits it may reach the cluster by another folder.
     spec.env.remove(firefly_types::STATE);
+    // An output file without the job's ID in its name has the earlier job's output.
+    let is_reused = |name: &str| {
+        let has_id = |rest: &str| rest.trim_start_matches(char::is_numeric).starts_with(['j', 'J', 'A']);
+        !name.is_empty() && !name.replace("%%", "").split('%').skip(1).any(has_id)
+    };
     Some(wire::JobSpec {
         after: Vec::new(),
+        append: spec.append || is_reused(&spec.output) || is_reused(&spec.error),
         array: 0,
         array_numbers: numbers.to_string(),
         array_parallel: spec.array_parallel.min(u32::try_from(numbers.iter().count()).unwrap_or(u32::MAX)),
@@ -738,6 +744,15 @@ mod tests {
         let parts = vec![part(true), part(false)];
         let job = wire::Job { spec: Some(Default::default()), parts, ..Default::default() };
         assert_eq!(once_more(job).unwrap().array_numbers, "0-2999");
+    }
+
+    #[test]
+    fn a_rerun_appends_to_a_file_without_the_jobs_id() {
+        let appends = ["", "/%j", "/%4A_%a", "/log", "/%x-%a", "/%%j"].map(|name| {
+            let spec = Some(wire::JobSpec { error: name.into(), ..Default::default() });
+            once_more(wire::Job { spec, ..Default::default() }).unwrap().append
+        });
+        assert_eq!(appends, [false, false, false, true, true, true]);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The input and output of `ff run` and `srun` are exact, and a detached job's output is kept whole.
 
 use crate::containers::script;
+use crate::training::wait_and_explain;
 use firefly_local::Shape;
 use firefly_tests::{Cluster, Ran, eventually};
 use std::os::unix::fs::MetadataExt;
@@ -121,6 +122,44 @@ fn a_detached_jobs_output_is_kept_whole_in_a_private_file() {
                   ff job wait $(ff job rerun j5)";
     run(&cluster, others).ok();
     assert_eq!(run(&cluster, "ls ff-?.out; cat ff-7.out").ok(), "ff-1.out\nff-7.out\nfive\n");
+}
+
+#[test]
+fn a_job_fails_if_its_default_file_loses_output() {
+    if !firefly_tests::images::is_supported() {
+        return;
+    }
+    let (cluster, _mount) = firefly_tests::images::mounted_cluster();
+    let full = "mkdir small; mount -t tmpfs -o size=64k small small; trap 'umount -l small' EXIT
+                ff job submit -w small -- head -c 1M /dev/zero";
+    run(&cluster, &format!("{full}; {}", wait_and_explain("j1")))
+        .fails(74, "ff-1.out: No space left on device");
+
+    // This user can create the file nowhere. The log keeps a little output, but not any amount.
+    let token = crate::users::create_token(&cluster, &["nobody"]);
+    let print = |size: &str| {
+        let line = ["job", "submit", "-w", "/", "--", "head", "-c", size, "/dev/zero"];
+        let job =
+            firefly_tests::ran(crate::users::token_command(&cluster, cluster.dir(), &token, &line)).ok();
+        run(&cluster, &wait_and_explain(job.trim()))
+    };
+    print("100").ok();
+    print("2M").fails(74, "cannot write to /ff-3.out");
+}
+
+#[test]
+fn a_rerun_keeps_the_output_of_the_first_run() {
+    let cluster = Cluster::start_shape(&shape(1));
+    let text = "ff job wait $(ff job submit -o log -- printenv FIREFLY_JOB_ID) >&2; ff job wait $(ff job rerun j1) >&2";
+    assert_eq!(run(&cluster, &format!("{text}; cat log")).ok(), "1\n2\n");
+}
+
+#[test]
+#[ignore = "waits for the timeout of an output file; make test-slow runs it"]
+fn slow_a_job_fails_if_its_output_file_stays_blocked() {
+    let cluster = Cluster::start_shape(&shape(1));
+    let text = "mkfifo pipe; exec 3<> pipe; ff job submit -o pipe -- head -c 1M /dev/zero";
+    run(&cluster, &format!("{text}; {}", wait_and_explain("j1"))).fails(74, "writing to it is blocked");
 }
 
 #[test]

@@ -17,6 +17,11 @@ pub(crate) fn status(cluster: &Cluster, job: &str) -> Value {
     serde_json::from_str(&cluster.ff(&["--json", "job", "status", job]).ok()).unwrap()
 }
 
+/// Shell commands that exit with a job's code, and print its reason to standard error.
+pub(crate) fn wait_and_explain(job: &str) -> String {
+    format!("ff job wait {job} || {{ code=$?; ff job why {job} >&2; exit $code; }}")
+}
+
 /// Waits until the job's log contains `what`. Returns the whole log.
 pub(crate) fn await_log(cluster: &Cluster, job: &str, what: &str) -> String {
     let mut logs = String::new();
