@@ -323,6 +323,8 @@ pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
             }
             // The earlier snapshot is that of another directory.
             spec.snapshot |= spec.workdir.is_some() && !spec.no_snapshot && !original.snapshot.is_empty();
+            let repeated = |pin| scheduler_client::repeated_pin(pin, !spec.after.is_empty());
+            original.pins = original.pins.into_iter().map(repeated).collect();
             let spec = scheduler_client::OutputMode::File.apply(spec.over(original)?);
             let id = scheduler_client::resubmit(&context, spec).await?;
             run::announce(id, global.json)

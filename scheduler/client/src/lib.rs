@@ -32,7 +32,7 @@ pub use follow::{ClosedOutput, Printer, follow};
 pub use given::Given;
 pub use input::{has_input_to_forward, terminal};
 pub use nodes::Nodes;
-pub use pins::requested_pin;
+pub use pins::{repeated_pin, requested_pin};
 pub use relay::{ALLOCATION, RemoteJob, enter};
 pub use scheduler_files::{NEW_SNAPSHOT, image_name};
 pub use scheduler_job::{OutputMode, Raw};

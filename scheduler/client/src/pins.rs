@@ -15,6 +15,13 @@ pub fn requested_pin(path: String) -> Pin {
     Pin { path, ..Pin::default() }
 }
 
+/// The pin of an existing job, for a new job. If that `has_dependencies`, a snapshot that the scheduler took for the
+/// existing job would lack their output.
+pub fn repeated_pin(pin: Pin, has_dependencies: bool) -> Pin {
+    let is_new = pin.snapshot.is_empty() || (has_dependencies && pin.snapshot.contains("/.snapshots/pin-"));
+    if is_new { requested_pin(format!("fs3:/{}", pin.path)) } else { pin }
+}
+
 /// Replaces the local paths and URLs of the job's new pins by paths on fs3.
 pub(crate) fn resolve(context: &Context, spec: &mut JobSpec) -> Result<()> {
     let mut local = Vec::new();
@@ -23,7 +30,7 @@ pub(crate) fn resolve(context: &Context, spec: &mut JobSpec) -> Result<()> {
             pin.path = format!("/{}", path.trim_matches('/'));
             continue;
         }
-        let (dir, on_fs3) = locate(context, &pin.path)?;
+        let (dir, on_fs3) = locate(context, &pin.path, !spec.after.is_empty())?;
         pin.path =
             on_fs3.into_os_string().into_string().ok().context("cannot pin a path that is not UTF-8")?;
         local.push(dir);
@@ -32,7 +39,8 @@ pub(crate) fn resolve(context: &Context, spec: &mut JobSpec) -> Result<()> {
 }
 
 /// The canonical local path of a directory, and its path on fs3. An absolute path that this machine lacks is one on fs3.
-fn locate(context: &Context, given: &str) -> Result<(PathBuf, PathBuf)> {
+/// A job's dependencies may create its directory, which then `may_be_missing`.
+fn locate(context: &Context, given: &str, may_be_missing: bool) -> Result<(PathBuf, PathBuf)> {
     let usage = |cause: &dyn std::fmt::Display| {
         Usage(format!(
             "cannot pin {given:?}: {cause}; give a directory on a mount of fs3, or a URL such as fs3://data"
@@ -55,6 +63,11 @@ fn locate(context: &Context, given: &str) -> Result<(PathBuf, PathBuf)> {
     let dir = match Path::new(given).canonicalize() {
         Err(_) if given.starts_with('/') && !reaches_mount() => {
             return Ok((given.into(), Path::new(given).components().collect()));
+        }
+        Err(error) if may_be_missing && error.kind() == std::io::ErrorKind::NotFound => {
+            let path = std::path::absolute(given)?;
+            let existing = |part: &Path| Some(part.canonicalize().ok()?.join(path.strip_prefix(part).ok()?));
+            path.ancestors().find_map(existing).ok_or_else(|| usage(&error))?
         }
         dir => dir.map_err(|error| usage(&error))?,
     };

@@ -1,6 +1,6 @@
 //! A request to change a job's specification.
 
-use crate::spec::{Dependency, JobSpec};
+use crate::spec::{Dependency, JobSpec, Pin};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -17,6 +17,9 @@ pub struct JobUpdate {
     pub labels: BTreeMap<String, String>,
     /// The new dependencies, and whether one of them is enough.
     pub dependencies: Option<(Vec<Dependency>, bool)>,
+    /// The completed pins of a job of [`crate::Core::due_pins`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pins: Option<Vec<Pin>>,
     /// The time limit may be raised even if that delays another job.
     pub is_privileged: bool,
 }
@@ -28,6 +31,7 @@ impl JobUpdate {
         spec.name = self.name.clone().unwrap_or(spec.name);
         spec.begin_unix_ms = self.begin_unix_ms.unwrap_or(spec.begin_unix_ms);
         spec.array_parallel = self.array_parallel.map_or(spec.array_parallel, |limit| limit.min(spec.array));
+        spec.pins = self.pins.clone().unwrap_or(spec.pins);
         spec.labels.extend(self.labels.clone());
         if let Some(dependencies) = &self.dependencies {
             (spec.after, spec.any_dependency) = dependencies.clone();

@@ -293,6 +293,13 @@ pub struct Pin {
     pub inode: u64,
 }
 
+impl Pin {
+    /// Whether it has its snapshot. That of a job with dependencies is taken once they are satisfied.
+    pub fn is_taken(&self) -> bool {
+        !self.snapshot.is_empty()
+    }
+}
+
 /// The credentials with which a job was submitted, which limit its own token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

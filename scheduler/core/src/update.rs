@@ -5,10 +5,11 @@ use crate::event::Answer;
 use crate::job::{EndCause, JobState, Stage};
 use crate::job_update::JobUpdate;
 use crate::refusal::Refusal;
-use crate::spec::JobSpec;
+use crate::spec::{JobSpec, Pin};
 use crate::state::{Core, Out, planted, reached};
 use crate::text::duration;
 use crate::time::Now;
+use crate::why::Obstacle;
 use firefly_types::JobId;
 use std::time::Duration;
 
@@ -141,6 +142,13 @@ impl Core {
         let is_waiting = matches!(job.state, JobState::Pending | JobState::Held);
         if !is_waiting && (update.dependencies.is_some() || update.begin_unix_ms.is_some()) {
             return refuse("only a pending job can get a new start time or new dependencies");
+        }
+        if update.pins.is_some() && self.obstacle(id, now) != Some(Obstacle::Pins) {
+            return refuse("it does not wait for its pinned snapshots");
+        }
+        let has_dependencies = update.dependencies.as_ref().is_some_and(|(after, _)| !after.is_empty());
+        if has_dependencies && job.spec.pins.iter().any(Pin::is_taken) {
+            return refuse("its pinned snapshots would lack the output of new dependencies; submit it again");
         }
         let spec = update.applied_to(&job.spec);
         spec.validate()?;

@@ -103,6 +103,8 @@ pub(crate) enum Obstacle {
     Dependency(JobId),
     Unproven,
     Delay,
+    /// Only the snapshots of its pins are missing.
+    Pins,
 }
 
 fn external_fault_line(attempt: &Attempt) -> Option<String> {
@@ -135,7 +137,16 @@ impl Core {
         if job.attempt().is_some_and(|a| a.needs_fence) && !planted!(self, StorageFenceSkipped) {
             return Some(Obstacle::Unproven);
         }
-        (job.not_before > now.mono).then_some(Obstacle::Delay)
+        if job.not_before > now.mono {
+            return Some(Obstacle::Delay);
+        }
+        job.spec.pins.iter().any(|pin| !pin.is_taken()).then_some(Obstacle::Pins)
+    }
+
+    /// The jobs that wait only for the snapshots of their pins, which [`crate::JobUpdate::pins`] gives them.
+    pub fn due_pins(&self, now: Now) -> impl Iterator<Item = &Job> {
+        let due = self.waiting.iter().filter(move |id| self.obstacle(**id, now) == Some(Obstacle::Pins));
+        due.filter_map(|id| self.jobs.get(id)).filter(|job| job.state == JobState::Pending)
     }
 
     /// Sentences for people, the most important first; empty if there is no such job.
@@ -249,6 +260,13 @@ impl Core {
                     lines.push(format!("it starts after {} {what} ({state})", self.label_of(d)));
                 }
                 (Binding::Dependency(other), Change::End(other), None)
+            }
+            Obstacle::Pins => {
+                lines.push(
+                    "it waits until fs3 has taken its pinned snapshots; if this lasts, see `ff status`"
+                        .into(),
+                );
+                (Binding::Delay, Change::Wait, None)
             }
             Obstacle::Unproven if self.is_fence_due(job) => {
                 lines.push(format!(

@@ -138,6 +138,7 @@ pub async fn serve_on(
     let pins = file_access.map(|(options, keys)| Pins::new(options, keys, handle.clone()));
     if let Some(pins) = &pins {
         tokio::spawn(stop.clone().run_until_cancelled_owned(pins.clone().maintain()));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(pins.clone().take_deferred()));
     }
     let (inputs, traces, tunnels) = (Inputs::default(), Traces::default(), Tunnels::default());
     let accounts = AccountWatch::new(gate.clone(), handle.clone());

@@ -224,7 +224,8 @@ impl Scheduler for Service {
         let caller = Caller::of(&request)?;
         let Submission { mut spec, key, warnings } = self.submission(request.into_inner(), &caller).await?;
         let act = AuditEntry { owner: spec.user.clone(), ..caller.act("submit", "", &spec.name) };
-        let hold = Pins::take(self.pins.as_ref(), &mut spec).await?;
+        let has_dependencies = !spec.after.is_empty();
+        let hold = Pins::take(self.pins.as_ref(), &mut spec, has_dependencies).await?;
         // After an error of the actor, the job may be stored, so the hold must stay.
         let answer = self.actor.event(Event::Submit { spec, key }, Some(act)).await?;
         if let Some(hold) = hold {
@@ -293,6 +294,7 @@ impl Scheduler for Service {
             begin_unix_ms: request.begin_unix_ms,
             array_parallel: request.array_parallel,
             labels: request.labels.into_iter().collect(),
+            pins: None,
             is_privileged: !caller.only_own(),
         };
         let selected = self.select(request.job, &caller).await?;

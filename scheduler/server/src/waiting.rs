@@ -48,6 +48,7 @@ impl Reasons {
         }
         let own = job.state == JobState::Held
             || !job.avoid.is_empty()
+            || job.spec.pins.iter().any(|pin| !pin.is_taken())
             || job.not_before > view.now.mono
             || job.attempt().is_some_and(|attempt| attempt.needs_fence)
             || job.unproven().next().is_some();
@@ -102,7 +103,7 @@ fn short(explanation: &Explanation, job: &Job, core: &Core) -> String {
                 format!("its start time, in {} s", left.as_secs() + 1)
             }
             Some(left) => format!("its restart in {} s", left.as_secs() + 1),
-            None => "its restart".into(),
+            None => "its pinned snapshots".into(),
         },
         (Binding::Array, _) => "other jobs of its array".into(),
         (Binding::Quota, Change::Quota { user, .. }) if !user.is_empty() => format!("quota of {user}"),

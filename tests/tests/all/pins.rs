@@ -1,7 +1,7 @@
 //! Jobs that pin their data.
 
 use crate::containers::script;
-use crate::training::{await_log, status};
+use crate::training::{await_log, status, wait_and_explain};
 use crate::users::{create_token, token_command};
 use firefly_tests::images::{Tree, is_supported, mounted_cluster};
 use firefly_tests::{eventually, ran};
@@ -93,4 +93,35 @@ fn every_attempt_and_rerun_reads_the_pinned_snapshot() {
     eventually("the snapshots are released", || snapshots("data") == "v1\n");
     eventually("the hold is released", || sh("ff fs snapshot delete /data v1").code == 0);
     assert_eq!(snapshots("code").lines().count(), 1);
+}
+
+#[test]
+fn a_job_pins_its_directories_once_its_dependencies_have_written_them() {
+    if !is_supported() {
+        return;
+    }
+    let (cluster, mount) = mounted_cluster();
+    let sh = |text: &str| script(&cluster, &mount, text);
+    let output = |job: &str| sh(&format!("ff job wait {job} >&2; ff job logs {job} | grep -v ^ff:")).ok();
+    sh("mkdir data; echo old > data/set; ff fs snapshot create /data v1
+        ff job submit --hold --name prep -- sh -c 'echo new > data/set; mkdir -p made/sub; echo made > made/sub/set'
+        ff job submit --name train --after prep --pin data -- cat data/set
+        ff job submit --name named --after prep --pin data/.snapshots/v1 -- cat data/set")
+    .ok();
+    sh("ff job submit --name sweep --array 2 --after prep --pin made/sub -- grep -q made made/sub/set
+        ff job submit --name typo --after prep --pin absent true")
+    .ok();
+    cluster.local.kill_role("scheduler").unwrap();
+    cluster.up();
+    sh("ff job resume prep").ok();
+    assert_eq!([output("train"), output("named")], ["new\n", "old\n"]);
+    assert_eq!(sh("ff job wait sweep >&2; ls made/sub/.snapshots").ok().lines().count(), 1);
+    sh(&wait_and_explain("typo")).fails(1, "cannot pin /absent: there is no such directory");
+
+    // A rerun keeps the snapshot, unless it has dependencies of its own.
+    sh("ff job wait $(ff job submit --name again -- sh -c 'echo newer > data/set')").ok();
+    sh("ff job rerun j2").ok();
+    assert_eq!(output("train"), "new\n");
+    sh("ff job rerun j2 --after again").ok();
+    assert_eq!(output("train"), "newer\n");
 }

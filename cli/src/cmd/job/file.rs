@@ -149,7 +149,11 @@ impl From<JobSpec> for JobFile {
             no_requeue: spec.no_requeue,
             any_dependency: spec.any_dependency,
             snapshot: (!spec.snapshot.is_empty()).then_some(OrText::Text(spec.snapshot)),
-            pin: spec.pins.into_iter().map(OrText::Plain).collect(),
+            pin: spec
+                .pins
+                .into_iter()
+                .map(|pin| OrText::Plain(scheduler_client::repeated_pin(pin, false)))
+                .collect(),
             container: spec.container,
             labels: spec
                 .labels

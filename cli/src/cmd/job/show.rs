@@ -137,6 +137,10 @@ pub(super) fn print_status(job: &Job) {
         );
     }
     for pin in &spec.pins {
+        if pin.snapshot.is_empty() {
+            println!("  pinned    {} once the job's dependencies are satisfied", visible(&pin.path));
+            continue;
+        }
         println!(
             "  pinned    {} to the snapshot {} (id {})",
             visible(&pin.path),

@@ -1,4 +1,4 @@
-//! The snapshots that jobs pin: their creation at submission, and their holds.
+//! The snapshots that jobs pin: their creation at submission or after the job's dependencies, and their holds.
 //!
 //! The jobs are the only record of which snapshots are needed. A pass compares them with the holds on fs3, so nothing
 //! is lost or leaked if the scheduler stops between any two steps.
@@ -9,10 +9,11 @@ mod take;
 use crate::actor::{Handle, View};
 use crate::auth::Keys;
 use crate::convert::status;
+use firefly_proto::status::from_status;
 use firefly_types::{ErrorKind, JobId, account, lock};
 use fs3_client::{ClientOptions, Credentials, Fs3, SnapshotHold};
 use ring::rand::{SystemRandom, generate};
-use scheduler_core::{JobSpec, Pin};
+use scheduler_core::{Event, JobSpec, JobUpdate, Pin, SharedSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -26,6 +27,8 @@ const WORK_TIMEOUT: Duration = Duration::from_secs(120);
 const PASS_WAIT: Duration = Duration::from_secs(5);
 /// How often the jobs are checked for a change of their snapshots.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the jobs are checked for pins whose dependencies are satisfied.
+const DEFERRED_INTERVAL: Duration = Duration::from_secs(1);
 /// A pass runs this often without a change, to repair the effects of a crash or of a restore.
 const PASS_INTERVAL: Duration = Duration::from_secs(600);
 /// A submission's hold is abandoned after this time. It is far above [`WORK_TIMEOUT`].
@@ -36,6 +39,15 @@ type Users = BTreeMap<u64, JobId>;
 
 fn users(view: View<'_>) -> Users {
     view.core.jobs().flat_map(|job| job.spec.pins.iter().map(|pin| (pin.snapshot_id, job.id))).collect()
+}
+
+/// The jobs that wait for their snapshots. The jobs of an array share them.
+fn due(view: View<'_>) -> Vec<(SharedSpec, Vec<JobId>)> {
+    let mut arrays = BTreeMap::new();
+    for job in view.core.due_pins(view.now) {
+        arrays.entry(job.array_or_id()).or_insert_with(|| (job.spec.clone(), Vec::new())).1.push(job.id);
+    }
+    arrays.into_values().collect()
 }
 
 fn failure(cause: impl std::fmt::Display) -> Status {
@@ -90,10 +102,11 @@ impl Pins {
         timeout(CONNECT_TIMEOUT, Fs3::connect(options)).await.map_err(timed_out)?.map_err(failure)
     }
 
-    /// Takes or finds the snapshots of a job that is about to be submitted, and completes its pins.
+    /// Takes or finds the snapshots of a job, and completes its pins. With `defers`, it takes no new snapshot.
     pub(crate) async fn take(
         pins: Option<&Arc<Self>>,
         spec: &mut JobSpec,
+        defers: bool,
     ) -> Result<Option<SubmissionHold>, Status> {
         if spec.pins.is_empty() {
             return Ok(None);
@@ -108,7 +121,7 @@ impl Pins {
         // The name service may ask a server.
         let groups = tokio::task::spawn_blocking(move || account::groups_of(&user, gid)).await;
         let who = Credentials { groups: groups.map_err(failure)?, ..Credentials::user(uid, gid) };
-        match pins.take_as(who, wanted, random).await {
+        match pins.take_as(who, wanted, random, defers).await {
             Ok(taken) => spec.pins = taken,
             Err(error) => {
                 hold.end().await;
@@ -123,14 +136,50 @@ impl Pins {
         who: Credentials,
         wanted: Vec<Pin>,
         random: String,
+        defers: bool,
     ) -> Result<Vec<Pin>, Status> {
         let pins = self.clone();
         // A task, so that the session also ends if the caller disconnects.
         let task = async move {
             let fs = pins.connect().await?;
-            finish(&fs, take::take(&fs, &who, &wanted, &random)).await
+            finish(&fs, take::take(&fs, &who, &wanted, &random, defers)).await
         };
         tokio::spawn(task).await.map_err(failure)?
+    }
+
+    /// Takes the snapshots of the jobs whose dependencies are satisfied, so that they have those jobs' output.
+    pub(crate) async fn take_deferred(self: Arc<Self>) {
+        while let Ok(due) = self.actor.query(due).await {
+            let mut pause = DEFERRED_INTERVAL;
+            for (spec, jobs) in due {
+                if let Err(error) = self.complete(JobSpec::clone(&spec), jobs).await {
+                    tracing::warn!(
+                        error = error.message(),
+                        "cannot take the snapshots that a job pins; retrying"
+                    );
+                    pause = CHECK_INTERVAL;
+                }
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Gives the jobs their snapshots, or stops them if their directories cannot be pinned.
+    async fn complete(self: &Arc<Self>, mut spec: JobSpec, jobs: Vec<JobId>) -> Result<(), Status> {
+        let taken = match Self::take(Some(self), &mut spec, false).await {
+            Err(error) if from_status(&error).kind == ErrorKind::Internal => return Err(error),
+            taken => taken,
+        };
+        let update = Box::new(JobUpdate { pins: Some(spec.pins), ..JobUpdate::default() });
+        let event = |job| match &taken {
+            Ok(_) => Event::Update { job, update: update.clone() },
+            Err(error) => Event::Stop { job, reason: error.message().to_owned() },
+        };
+        self.actor.event(Event::Each(jobs.into_iter().map(event).collect()), None).await?;
+        if let Ok(Some(hold)) = taken {
+            hold.end().await;
+        }
+        Ok(())
     }
 
     /// Keeps the holds in line with the jobs. Never returns.

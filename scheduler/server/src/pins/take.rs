@@ -93,14 +93,16 @@ fn refusal(pin: &Pin, error: &FsError) -> Status {
     status(kind, format!("cannot pin {}: {cause}", source(pin)))
 }
 
-/// Completes the pins, and leaves the hold of the submission `random` on each snapshot.
+/// Completes the pins, and leaves the hold of the submission `random` on each snapshot. With `defers`, the pins of live
+/// directories are only checked, and those directories need not exist yet.
 pub(super) async fn take(
     fs: &Fs3,
     who: &Credentials,
     wanted: &[Pin],
     random: &str,
+    defers: bool,
 ) -> Result<Vec<Pin>, Status> {
-    let mut dirs: Vec<(Inode, String)> = Vec::new();
+    let mut dirs: Vec<(Option<Inode>, String)> = Vec::new();
     for pin in wanted {
         let found = locate(fs, who, source(pin)).await;
         let is_missing = match &found {
@@ -111,7 +113,11 @@ pub(super) async fn take(
         if is_missing && !pin.snapshot.is_empty() {
             return Err(status(ErrorKind::NotFound, crate::convert::pin_to(pin).missing_message()));
         }
-        let (dir, live) = found.map_err(|error| refusal(pin, &error))?;
+        let (dir, live) = match found {
+            Err(_) if defers && is_missing => (None, pin.path.clone()),
+            Err(error) => return Err(refusal(pin, &error)),
+            Ok((dir, live)) => (Some(dir).filter(|dir| !defers || pin_of(dir).is_some()), live),
+        };
         let overlaps =
             |other: &String| Path::new(other).starts_with(&live) || Path::new(&live).starts_with(other);
         if let Some((_, other)) = dirs.iter().find(|(_, other)| overlaps(other)) {
@@ -124,7 +130,12 @@ pub(super) async fn take(
     }
     let mut pins = Vec::new();
     for (index, (pin, (dir, path))) in wanted.iter().zip(dirs).enumerate() {
-        let held = hold(fs, who, &dir, pin, random, index).await.map_err(|error| refusal(pin, &error))?;
+        let held = match dir {
+            Some(dir) => {
+                hold(fs, who, &dir, pin, random, index).await.map_err(|error| refusal(pin, &error))?
+            }
+            None => wire::Pin::default(),
+        };
         pins.push(crate::convert::pin_from(wire::Pin { path, ..held }));
     }
     Ok(pins)
