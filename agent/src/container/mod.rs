@@ -55,6 +55,7 @@ impl Namespace {
     pub(crate) fn add_variables(&self, env: &mut Variables, container: &Container, is_slurm: bool) {
         self.environment.apply(env, container, is_slurm);
         env.insert("PWD".into(), self.directory.clone());
+        env.insert(scheduler_job::variables::IN_CONTAINER.into(), "1".into());
     }
 
     /// The words that precede a command.

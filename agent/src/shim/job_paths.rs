@@ -1,4 +1,4 @@
-//! The paths that a rank needs before it is prepared: its output files, its snapshot and its cluster directory.
+//! The paths that a rank needs before it is prepared: its output files, its code and its cluster directory.
 //!
 //! They are requested from a [`PathHelper`]. A path that does not respond ends the attempt with a storage fault, well
 //! before the scheduler's start timeout would blame the node. Only an outage of the cluster's own file system is waited out.
@@ -25,6 +25,7 @@ enum Purpose {
     /// The file of standard output, of standard error, or of both.
     Output([bool; 2]),
     Snapshot,
+    ChangedCode,
     ClusterDirectory,
 }
 
@@ -125,6 +126,11 @@ impl JobPaths {
             Purpose::Snapshot => {
                 code::use_snapshot(prepare, answer.ok().map(|(index, _)| path_of(request, index)))?
             }
+            Purpose::ChangedCode => {
+                if let Ok((index, _)) = answer {
+                    return Err(code::change_message(prepare, &path_of(request, index)));
+                }
+            }
             // Without the submitter's directory, commands find the machine's cluster by themselves.
             Purpose::ClusterDirectory if answer.is_err() => drop(prepare.env.remove(STATE)),
             Purpose::ClusterDirectory => {}
@@ -154,6 +160,7 @@ fn requests(prepare: &Prepare) -> VecDeque<(Purpose, Request)> {
         let paths = roots.map(|root| root.join(&prepare.snapshot));
         requests.push_back((Purpose::Snapshot, Request::Find(paths.collect())));
     }
+    requests.extend(code::change_request(prepare).map(|request| (Purpose::ChangedCode, request)));
     if let Some(dir) = prepare.env.get(STATE) {
         requests
             .push_back((Purpose::ClusterDirectory, Request::Find(vec![Path::new(dir).join("cluster.toml")])));
@@ -164,6 +171,8 @@ fn requests(prepare: &Prepare) -> VecDeque<(Purpose, Request)> {
 fn path_of(request: &Request, index: usize) -> PathBuf {
     match request {
         Request::Output { path, .. } => path.clone(),
-        Request::Find(paths) => paths.get(index).cloned().unwrap_or_default(),
+        Request::Find(paths) | Request::FindChanged { paths, .. } => {
+            paths.get(index).cloned().unwrap_or_default()
+        }
     }
 }

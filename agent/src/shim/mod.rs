@@ -393,7 +393,9 @@ impl Shim {
         // The environment may have the probe of the submitting job.
         delivery::set_path(&mut self.prepare.env, None);
         // Before the container is built, which copies these mounts.
-        self.probe = self.prepare.probe.then(|| delivery::install(&files::of_user(&self.dir)));
+        code::forget_foreign_snapshot(&mut self.prepare);
+        let needs_probe = self.prepare.probe || code::needs_guards(&self.prepare);
+        self.probe = needs_probe.then(|| delivery::install(&files::of_user(&self.dir)));
         let created = self.status_dir.create(user.as_ref());
         created.map_err(|cause| format!("cannot create the rank's status directory: {cause}"))?;
         self.streams.set_default_file(&self.prepare, user.clone());
@@ -525,9 +527,7 @@ impl Shim {
         }
         self.host = start.hosts.get(self.prepare.node_rank as usize).cloned().unwrap_or_default();
         self.sessions.admit(&self.prepare);
-        if let Some(warning) = code::change_warning(&self.prepare) {
-            self.streams.log(&warning);
-        }
+        code::start_guards(&mut self.prepare);
         if self.prepare.local_rank == 0 {
             self.prepare.warnings.iter().for_each(|warning| self.streams.announce(warning));
         }

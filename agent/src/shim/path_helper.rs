@@ -10,9 +10,10 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, socketpair};
 use scheduler_job::program::program;
 use serde::{Deserialize, Serialize};
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -29,6 +30,8 @@ pub(super) enum Request {
     Output { path: PathBuf, truncate_before: Option<Duration> },
     /// The answer is the index of the first path that exists.
     Find(Vec<PathBuf>),
+    /// The answer is the index of the first file that has changed since this Unix time.
+    FindChanged { paths: Vec<PathBuf>, since_ms: u64 },
 }
 
 pub(super) type Answer = io::Result<(usize, Option<File>)>;
@@ -100,6 +103,15 @@ impl Request {
                 Ok((0, Some(file)))
             }
             Self::Find(paths) => Ok((paths.iter().position(|path| path.exists()).ok_or(Errno::NOENT)?, None)),
+            Self::FindChanged { paths, since_ms } => {
+                // Unlike the modification time, this one also shows a file that was copied or moved into place.
+                let changed_ms =
+                    |file: Metadata| u64::try_from(file.ctime() * 1_000 + file.ctime_nsec() / 1_000_000);
+                let has_changed = |path: &PathBuf| {
+                    path.metadata().is_ok_and(|file| changed_ms(file).is_ok_and(|ms| ms > *since_ms))
+                };
+                Ok((paths.iter().position(has_changed).ok_or(Errno::NOENT)?, None))
+            }
         }
     }
 }

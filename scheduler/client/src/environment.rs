@@ -6,7 +6,9 @@ use scheduler_job::variables::{self, is_host_setting};
 use std::sync::Once;
 
 /// The variables that belong to this command or to its enclosing job.
-const KEPT_BACK: [&str; 25] = [
+const KEPT_BACK: [&str; 27] = [
+    variables::CODE_CHECK,
+    variables::IN_CONTAINER,
     variables::MOUNT_SOURCE,
     "FIREFLY_SUBMIT_DIR",
     scheduler_files::COMMIT_VARIABLE,

@@ -2,9 +2,10 @@
 
 use crate::policy_tests::{bench, gang};
 use crate::spec::MAX_CONTAINER_BYTES;
-use crate::unit_tests::Bench;
-use crate::{Container, Event, JobSpec, NodeInfo, Pin, Policy};
+use crate::unit_tests::{Bench, exit, spec};
+use crate::{After, Container, Core, Dependency, Event, JobSpec, JobState, JobUpdate, NodeInfo, Pin, Policy};
 use firefly_types::NodeId;
+use std::time::Duration;
 
 #[test]
 fn invalid_options_are_refused() {
@@ -51,4 +52,51 @@ fn a_job_with_an_image_waits_for_a_node_that_can_run_it_and_says_so() {
     assert_eq!((why.binding, why.change), (crate::Binding::TooFewNodes, crate::Change::MoreNodes(1)));
     set_runtime(&mut b, true);
     assert_eq!(b.core.job(job).unwrap().attempt().unwrap().seats[0].node, NodeId(2));
+}
+
+#[test]
+fn a_job_gets_its_snapshots_after_its_dependencies_and_starts_only_then() {
+    let mut b = Bench::with(Policy::default(), &[8]);
+    let first = b.submit_spec(spec(1, 1, 0, 0));
+    let (pin, after) =
+        (Pin { path: "/d".into(), ..Pin::default() }, vec![Dependency::on(first, After::Success)]);
+    let job = b.submit_spec(JobSpec { pins: vec![pin.clone()], after, ..spec(1, 1, 0, 0) });
+    let pins = Some(vec![Pin { snapshot: "/d/.snapshots/s".into(), ..pin }]);
+    let update = Event::Update { job, update: Box::new(JobUpdate { pins, ..JobUpdate::default() }) };
+    b.step(update.clone());
+    assert_eq!(
+        (b.core.due_pins(b.now).count(), b.core.job(job).unwrap().spec.pins[0].is_taken()),
+        (0, false)
+    );
+    b.run(first);
+    b.say(first, 0, exit(0));
+    assert_eq!(b.state(job), JobState::Pending);
+    let restored = Core::restore(b.core.policy().clone(), b.core.records(), b.now);
+    assert_eq!(Vec::from_iter(restored.due_pins(b.now).map(|job| job.id)), [job]);
+    b.step(update);
+    assert_eq!((b.state(job), b.core.due_pins(b.now).count()), (JobState::Starting, 0));
+}
+
+#[test]
+fn only_requeuing_an_ended_job_accepts_new_code() {
+    let mut b = Bench::with(Policy::default(), &[8]);
+    let job = b.submit_spec(spec(1, 1, 0, 0));
+    let since = |b: &Bench| b.core.job(job).unwrap().code_in_use_since_ms();
+    let requeue = || Event::Requeue { job, reason: String::new(), hold: false };
+    let await_start = |b: &mut Bench| {
+        (0..5).for_each(|_| drop(b.pass(Duration::from_secs(1), &[1])));
+        assert_eq!(b.state(job), JobState::Starting);
+    };
+    let started = b.now.unix_ms;
+    assert_eq!(since(&b), None);
+    b.run(job);
+    b.step(requeue());
+    b.say(job, 0, exit(143));
+    await_start(&mut b);
+    assert_eq!(since(&b), Some(started));
+    b.run(job);
+    b.say(job, 0, exit(126));
+    b.step(requeue());
+    await_start(&mut b);
+    assert_eq!(since(&b), None);
 }

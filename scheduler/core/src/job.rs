@@ -162,6 +162,23 @@ pub struct Job {
 }
 
 impl Job {
+    /// The Unix time since which the job has run one version of its code. `None` if the current attempt is the first to
+    /// run it. Requeuing a job that has ended accepts new code, unlike a job that requeues itself.
+    pub fn code_in_use_since_ms(&self) -> Option<u64> {
+        let first = self.requeued.map_or(1, |(epoch, _)| {
+            let was_running = |a: &Attempt| a.epoch == epoch && a.cause == Some(EndCause::Suspended);
+            epoch.0 + u32::from(!self.attempts.iter().any(was_running))
+        });
+        let (_, earlier) = self.attempts.split_last()?;
+        let has_run = |attempt: &Attempt| attempt.running_unix_ms > 0;
+        let oldest = earlier.first()?;
+        // The first attempt is no longer kept, and the oldest one may itself have refused the code.
+        if oldest.epoch.0 > first && (!has_run(oldest) || oldest.cause == Some(EndCause::RankFailed)) {
+            return Some(self.submitted_unix_ms);
+        }
+        earlier.iter().find(|a| a.epoch.0 >= first && has_run(a)).map(|a| a.started_unix_ms)
+    }
+
     /// A job that has just been submitted, outside an array and without dependencies.
     pub(crate) fn new(id: JobId, spec: SharedSpec, now: Now) -> Self {
         Self {

@@ -20,6 +20,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use scheduler_job::mount_points;
 use scheduler_job::shared_dir::is_shared;
 use scheduler_job::store::SNAPSHOTS;
+use scheduler_job::variables::{UV_ENVIRONMENT, UV_ROOT_ENVIRONMENT};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -85,9 +86,12 @@ impl Snapshot {
         let (storage, earlier) = Storage::open(context, "ff run").await.with_context(failed)?;
         let (path, summary) = (new_path(), summary(tree.files.len(), tree.bytes));
         let mut snapshot = Self { storage, earlier, path, files: BTreeSet::new(), summary };
-        if let Err(error) = snapshot.fill(context, &source, &tree).await {
-            snapshot.discard().await;
-            return Err(error.context(failed()));
+        match snapshot.fill(context, &source, &tree).await {
+            Ok(links_ignored) => mark_shared_environment(spec, &source, &tree, links_ignored),
+            Err(error) => {
+                snapshot.discard().await;
+                return Err(error.context(failed()));
+            }
         }
         spec.snapshot = snapshot.path.display().to_string();
         spec.env.remove(COMMIT_VARIABLE);
@@ -99,7 +103,8 @@ impl Snapshot {
         Ok(snapshot)
     }
 
-    async fn fill(&mut self, context: &Context, source: &Path, tree: &Worktree) -> Result<()> {
+    /// Returns whether the copy has links to the ignored files.
+    async fn fill(&mut self, context: &Context, source: &Path, tree: &Worktree) -> Result<bool> {
         let (fs, path) = (&self.storage, &self.path);
         match optional(fs.attributes(SNAPSHOTS).await)? {
             Some(_) => {}
@@ -137,7 +142,7 @@ impl Snapshot {
             let paths = tree.files.iter().map(|name| (source.join(name), path.join(name))).collect();
             fs.put(paths, &|_, _| {}).await?;
         }
-        self.record_files().await
+        self.record_files().await.map(|()| links_ignored)
     }
 
     /// Makes a rerun use a new copy of the code in its snapshot, without the files that the earlier job has written.
@@ -301,6 +306,23 @@ async fn locate_on_fs3(fs: &Vfs, context: &Context, dir: &Path) -> Option<(PathB
         mount_points(&context.cluster.mount_source()).into_iter().find(|mount| dir.starts_with(mount))?;
     let path = Path::new("/").join(dir.strip_prefix(&mount).ok()?);
     (fs.metadata(&path).await.ok()?.inode == dir.metadata().ok()?.ino()).then_some((mount, path))
+}
+
+/// Tells the nodes if uv would reach a virtual environment of the original directory from the copy.
+fn mark_shared_environment(spec: &mut JobSpec, source: &Path, tree: &Worktree, links_ignored: bool) {
+    let own = PathBuf::from(spec.env.get("UV_PROJECT_ENVIRONMENT").map_or(".venv", String::as_str));
+    let is_shared = |path: &Path| {
+        let is_reached = links_ignored || path.is_absolute() || source.join(path).is_symlink();
+        is_reached && source.join(path).join("pyvenv.cfg").exists()
+    };
+    let has_root = is_shared(&own) && tree.contains("pyproject.toml".as_ref());
+    let has_nested = tree.ignored.iter().any(|path| *path != own && path.ends_with(&own) && is_shared(path));
+    spec.env.remove(UV_ENVIRONMENT);
+    // A container has other paths, and usually an environment of its own.
+    if (has_root || has_nested) && spec.container.is_none() {
+        let kind = if has_nested { "nested" } else { UV_ROOT_ENVIRONMENT };
+        spec.env.insert(UV_ENVIRONMENT.into(), kind.into());
+    }
 }
 
 /// Makes the command and `PYTHONPATH` refer to the snapshot where they name copied code by its absolute path.

@@ -17,6 +17,17 @@ pub const UNSET_VARIABLES: &str = "FIREFLY_UNSET";
 pub const PORT_PREFIX: &str = "FIREFLY_PORT_";
 /// The start of the variables that hold the path of each pinned directory, by its number.
 pub const PIN_PREFIX: &str = "FIREFLY_PIN_";
+/// The variable that holds the paths of a job's code snapshot and of its original, separated by a colon.
+pub const CODE_COPY: &str = "FIREFLY_CODE_COPY";
+/// In a restart, the scheduler sets this to the time since which the job's code must be unchanged. The shim adds the
+/// other settings of `agent/probe/_firefly_code.py`.
+pub const CODE_CHECK: &str = "FIREFLY_CODE_CHECK";
+/// Set in the specification of a job whose code snapshot shares a virtual environment with its original.
+pub const UV_ENVIRONMENT: &str = "FIREFLY_UV_ENVIRONMENT";
+/// The value of [`UV_ENVIRONMENT`] if the only such environment is that of the project in the working directory.
+pub const UV_ROOT_ENVIRONMENT: &str = "root";
+/// Set in containers.
+pub const IN_CONTAINER: &str = "FIREFLY_IN_CONTAINER";
 /// The variable that selects the GPUs of a CUDA program. Unset means all, and empty means none.
 pub const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
 /// The variable that selects the order of the indices in [`VISIBLE_DEVICES`].

@@ -607,6 +607,9 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
             // The agent refuses to start a rank whose secret variable has no value.
             let decrypt = |name: &String| Some((name.clone(), secrets::decrypt(secret, &job.spec, name)?));
             spec.env.extend(spec.secret_env.iter().filter_map(decrypt));
+            // A variable, because an agent of 0.5.0 only passes it on. The agent's `CODE_CHECK` has the same name.
+            spec.env
+                .extend(job.code_in_use_since_ms().map(|ms| ("FIREFLY_CODE_CHECK".into(), ms.to_string())));
             Wire::Prepare(wire::PrepareRank {
                 job_id,
                 epoch,

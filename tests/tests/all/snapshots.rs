@@ -1,7 +1,7 @@
 //! Code snapshots.
 
 use crate::containers::script;
-use crate::training::status;
+use crate::training::{status, wait_and_explain};
 use firefly_tests::eventually;
 use firefly_tests::images::{is_supported, mounted_cluster};
 
@@ -116,15 +116,113 @@ fn a_job_runs_the_code_of_its_submission() {
     assert!(mount.join("a/data/set").exists());
 }
 
+/// Defines `venv DIR`, which creates an environment that has the pip and the setuptools of the project's own, and `uv`.
+fn python_tools() -> Option<String> {
+    let python = firefly_tests::python()?;
+    Some(format!(
+        "export PATH=$PATH:{0} UV_OFFLINE=1 UV_NO_CACHE=1 UV_PYTHON={0}/python PIP_NO_INDEX=1
+         unset VIRTUAL_ENV PYTHONPATH
+         venv() {{ {0}/python -m venv --without-pip $1; echo {0}/../lib/*/site-packages > $(echo $1/lib/*/site-packages)/z.pth; }}",
+        python.parent()?.display()
+    ))
+}
+
 #[test]
-fn a_restart_without_a_snapshot_warns_if_the_program_has_changed() {
-    let cluster = firefly_tests::Cluster::start();
-    let restarted = |program: &str| {
-        let text = format!("echo '{program}' > train.sh; ff run --max-restarts 1 sh train.sh");
-        script(&cluster, cluster.dir(), &text)
-            .err
-            .contains("train.sh has changed since the job was submitted")
-    };
-    assert!(!restarted("exit 1"));
-    assert!(restarted("sleep 0.1; echo true > train.sh; exit 1"));
+fn uv_in_a_snapshot_leaves_the_original_environment_alone() {
+    let Some(tools) = python_tools().filter(|_| is_supported()) else { return };
+    let (cluster, mount) = mounted_cluster();
+    let text = format!(
+        "{tools}; uv init -q --package pkg; cd pkg; uv sync -q; unset UV_PYTHON
+         echo 'print(\"old\")' > src/pkg/__init__.py; echo 'import pkg' > train.py
+         state() {{ find . -type f ! -name '*.pyc' ! -name .lock | sort | xargs md5sum; }}; before=$(state)
+         ff run --snapshot -- uv run train.py; [ \"$before\" = \"$(state)\" ] || echo changed
+         job=$(ff job submit --hold --snapshot -- sh -ec 'uv sync -q; uv run train.py; .venv/bin/python train.py')
+         echo 'print(\"newer\")' > src/pkg/__init__.py
+         ff job resume $job >&2; ff job wait $job >&2; ff job logs $job; .venv/bin/python train.py"
+    );
+    assert_eq!(script(&cluster, &mount, &text).ok(), "old\nold\nold\nnewer\n");
+}
+
+#[test]
+fn editable_installs_lead_to_the_snapshot_and_a_job_cannot_repoint_them() {
+    let Some(tools) = python_tools().filter(|_| is_supported()) else { return };
+    let (cluster, mount) = mounted_cluster();
+    let (env, project) = (cluster.dir().join("env").display().to_string(), mount.join("project"));
+    std::fs::create_dir(&project).unwrap();
+    let sh = |text: &str| script(&cluster, &project, &format!("{tools}; {text}"));
+    // setuptools installs a finder for this layout. Other build backends write a path, or a finder of their own.
+    let setup = "from setuptools import setup; \
+                 setup(name='p', packages=['pkg'], package_dir={'pkg': 'lib'}, py_modules=['single'])";
+    let finder = format!(
+        "import sys, importlib.util as u\nclass Finder:\n    def find_spec(self, name, *_):\n        \
+         return u.spec_from_file_location(name, '{}/other/found.py') if name == 'found' else None\n\
+         sys.meta_path.insert(0, Finder())",
+        project.display()
+    );
+    let install = "python -m pip install -q --no-build-isolation --no-deps --use-pep517 -e .";
+    let write = "write() { for file in lib/__init__ single src/listed other/found; do echo \"print('$1')\" > $file.py; done; }";
+    sh(&format!(
+        "{write}; mkdir lib src other run; write old; echo \"{setup}\" > setup.py; venv {env}; . {env}/bin/activate
+         {install}; site=$(echo {env}/lib/*/site-packages); echo \"{finder}\" > $site/_other_editable.py
+         printf '%s\\n' $PWD/src 'import _other_editable' > $site/other.pth
+         echo 'import pkg, single, listed, found' > run/train.py
+         for option in '' --no-probe; do
+             ff job submit --hold --snapshot $option -- sh -c '. {env}/bin/activate; python run/train.py'
+         done
+         ff job submit --hold --snapshot -- sh -c 'ff job wait $(ff job submit -o $FIREFLY_SUBMIT_DIR/../nested python run/train.py)'
+         write newer; rm single.py; ff job resume j1; ff job resume j2; ff job resume j3; ff job wait j1 j2 j3"
+    ))
+    .ok();
+    assert_eq!(sh("ff job logs j1; ff job logs j2; cat ../nested").ok(), "old\n".repeat(12));
+    sh(&format!("touch single.py; . {env}/bin/activate; ff run --snapshot -- {install}"))
+        .fails(1, "cannot install the job's code snapshot");
+    assert_eq!(sh(&format!("{env}/bin/python run/train.py")).ok(), "newer\n".repeat(3));
+    // An environment that the job has created is its own.
+    let own =
+        format!("declare -fx venv; ff run --snapshot -- bash -ec 'venv own; . own/bin/activate; {install}'");
+    sh(&own).ok();
+}
+
+#[test]
+fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
+    if !is_supported() {
+        return;
+    }
+    let (cluster, mount) = mounted_cluster();
+    // Each job's first attempt waits for an edit and fails. A later one prints its version.
+    let project = "echo 'V = 1' > model.py; echo 'a: 1' > run.yaml; echo 'import model' > unused.py
+        echo 'import model, sys; sys.path.append(\"cache\"); import generated; print(model.V)' > train.py
+        echo '[ -e cache ] || { mkdir cache; touch cache/generated.py; } ; python3 train.py
+              [ $FIREFLY_EPOCH != 1 ] || { touch started; until [ -e go ]; do sleep 0.05; done; exit 1; }' > run.sh";
+    let cases = [
+        ("unrelated", "", "echo >> unused.py; ff run --snapshot true", None),
+        ("module", "", "echo 'V = 22' > model.py", Some("model.py")),
+        ("no_probe", "--no-probe", "echo 'V = 22' > model.py", Some("model.py")),
+        ("main", "", "echo >> train.py", Some("train.py")),
+        ("script", "", "cp -p run.sh new; mv new run.sh", Some("run.sh")),
+        ("settings", "", "echo 'a: 2' > run.yaml", Some("run.yaml")),
+        ("allowed", "-e FIREFLY_ALLOW_CODE_CHANGES=1", "echo >> model.py; echo >> run.yaml", None),
+    ];
+    std::thread::scope(|scope| {
+        for (name, options, edit, changed) in cases {
+            let (cluster, mount) = (&cluster, &mount);
+            scope.spawn(move || {
+                let wait = wait_and_explain(name);
+                // An edit before the first attempt mixes nothing.
+                let text = format!(
+                    "mkdir {name}; cd {name}; {project}
+                     ff job submit --hold --name {name} --max-restarts 2 {options} -- sh -e run.sh --config=run.yaml
+                     echo >> model.py; echo >> run.sh; sleep 0.1; ff job resume {name}
+                     until [ -e started ]; do sleep 0.05; done; {edit}; touch go; {wait}"
+                );
+                let ran = script(cluster, mount, &text);
+                match changed {
+                    Some(file) => ran.fails(126, &format!("{file} has changed since its first attempt")),
+                    None => drop(ran.ok()),
+                }
+            });
+        }
+    });
+    let versions = "ff job requeue module >&2; ff job wait module >&2; ff job logs module | grep -v ^ff:";
+    assert_eq!(script(&cluster, &mount, versions).ok(), "1\n22\n");
 }

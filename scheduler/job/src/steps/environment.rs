@@ -5,11 +5,16 @@
 use super::wire::{Granted, Run};
 use crate::network_defaults::{self, RENDEZVOUS_OPTIONS};
 use crate::tasks::{RENDEZVOUS_VARIABLES, per_node_list, select_torch_variables};
-use crate::variables::{DEFAULTS, DEVICE_ORDER, GPU_NUMA_NODES, JOB_SECRET, STEP_ID, STEPS, VISIBLE_DEVICES};
+use crate::variables::{
+    CODE_CHECK, CODE_COPY, DEFAULTS, DEVICE_ORDER, GPU_NUMA_NODES, JOB_SECRET, STEP_ID, STEPS,
+    VISIBLE_DEVICES,
+};
 use std::collections::BTreeMap;
 
 /// Variables that each rank keeps from its own environment.
-const PER_RANK: [&str; 13] = [
+const PER_RANK: [&str; 15] = [
+    CODE_CHECK,
+    CODE_COPY,
     GPU_NUMA_NODES,
     "FIREFLY_NODE_ID",
     "FIREFLY_STATUS",
