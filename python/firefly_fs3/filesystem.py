@@ -347,11 +347,11 @@ class Fs3FileSystem(AbstractFileSystem):
         return self.cat_ranges([path], [start], [end], on_error="raise")[0]
 
     def cat_ranges(
-        self, paths: list[str], starts: Any, ends: Any, max_gap: None = None, on_error: str = "return", **kwargs: Any
+        self, paths: list[str], starts: Any, ends: Any, max_gap: Any = None, on_error: str = "return", **kwargs: Any
     ) -> list[Any]:
-        """Reads all ranges as one batch, and opens each file once. Bounds have the meaning that they have in slices."""
-        if max_gap is not None:
-            raise NotImplementedError("cannot read ranges: fs3:// does not support `max_gap`")
+        """Reads all ranges as one batch, and opens each file once. Bounds have the meaning that they have in slices.
+
+        `max_gap` only suggests how to merge requests, and has no effect."""
         if not isinstance(paths, list):
             raise TypeError(f"cannot read ranges: `paths` must be a list, not {type(paths).__name__}")
         starts, ends = (per_path(bounds, len(paths)) for bounds in (starts, ends))

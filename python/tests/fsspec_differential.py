@@ -93,7 +93,10 @@ def is_documented_difference(name: str, local: LocalFileSystem, path: str) -> bo
         return True
     if name == "cp -r":
         return any(local.islink(one) and not local.isfile(one) for one in local.find(path))
-    return name in ("rm", "rm -r", "rm with maxdepth", "mv") and has_magic(path) and not local.lexists(path)
+    if name == "rm with maxdepth" and has_magic(path):
+        # LocalFileSystem takes even an existing directory's name for a pattern, and deletes the matches instead.
+        return True
+    return name in ("rm", "rm -r", "mv") and has_magic(path) and not local.lexists(path)
 
 
 def agree(name: str, expected: str | Exception, actual: str | Exception) -> bool:

@@ -486,6 +486,7 @@ def test_cat_ranges_equals_slices_and_reports_each_error(fs, root):
     ranges += [(f"{root}/large", 3, None), (f"{root}/large", -70_000, -1)]
     assert fs.cat_ranges(*map(list, zip(*ranges))) == [contents[path][start:end] for path, start, end in ranges]
     assert fs.cat_ranges([], [], []) == []
+    assert fs.cat_ranges([f"{root}/small"] * 2, [0, 3], [2, 5], max_gap=9) == [b"sm", b"ll"]
     assert fs.cat_ranges([f"{root}/small"] * 2, numpy.array([1, 2]), (3, 5)) == [b"ma", b"all"]
 
     paths = [f"{root}/small", f"{root}/missing", root, "a\0b", f"{root}/large"]
@@ -494,7 +495,7 @@ def test_cat_ranges_equals_slices_and_reports_each_error(fs, root):
     assert results[0] == b"ma" and f"{root}/missing" in str(results[1])
     with pytest.raises(FileNotFoundError):
         fs.cat_ranges(paths, 1, 3, on_error="raise")
-    for arguments, error in ((paths, [1], 3), ValueError), ((root, 1, 3), TypeError), ((paths, 1, 3, 9), NotImplementedError):
+    for arguments, error in ((paths, [1], 3), ValueError), ((root, 1, 3), TypeError):
         for implementation in fs.cat_ranges, fsspec.filesystem("file").cat_ranges:
             with pytest.raises(error):
                 implementation(*arguments)
