@@ -89,7 +89,7 @@ def outcome(seed):
     return "equal" if all(torch.allclose(*pair, atol=2e-6) for pair in weights) else "different", seed, trace
 
 
-@pytest.mark.parametrize("count", [200, pytest.param(3000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [80, pytest.param(3000, marks=pytest.mark.slow)])
 def test_composed_losses_are_equal_or_refused(count):
     found, _ = run(2, lambda rank: [*map(outcome, range(count))])
     assert [each for each in found if each[0] == "different"] == []

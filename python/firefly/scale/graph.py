@@ -20,6 +20,7 @@ __all__ = [
     "is_regulariser",
     "number",
     "row_of",
+    "signed",
     "source_of",
     "walk",
 ]
@@ -64,13 +65,17 @@ def chain(node: Any) -> Iterator[Any]:
         node = source_of(node)
 
 
+def signed(saved: int) -> int:
+    """Nodes return their saved integers without a sign."""
+    return saved - (1 << 64) if saved >= 1 << 63 else saved
+
+
 def dimensions(node: Any) -> set[int]:
     """Returns the dimensions of its input along which a node works."""
     dims = getattr(node, "_saved_dim", None)
     if dims is None or not (rank := len(inputs_of(node)[0])):
         return set()
-    # The dimensions are stored as unsigned integers.
-    return {(dim - (dim >> 63 << 64)) % rank for dim in ([dims] if isinstance(dims, int) else dims)}
+    return {signed(dim) % rank for dim in ([dims] if isinstance(dims, int) else dims)}
 
 
 def first_dimension(node: Any, *operations: str) -> tuple[int, ...]:

@@ -22,6 +22,7 @@ from .graph import (
     is_regulariser,
     number,
     row_of,
+    signed,
     source_of,
 )
 
@@ -313,19 +314,23 @@ def mask_share(term: Term) -> float | None:
 
 def summed_count(term: Term) -> int | None:
     """For a sum that was divided by 1, returns whether it has 0 or 1 elements. None: they are not what was counted."""
-    for node in islice(chain(term.node), 1, 5):
-        if node.name().startswith("NllLoss") and node._saved_reduction == _SUM_REDUCTION:
-            count = number(node._saved_total_weight)
-        elif node.name().startswith("IndexBack"):
-            count = node._input_metadata[0].shape[0]
-        elif node.name().startswith("MaskedFillBack"):
-            count = number((~node._saved_mask).sum())
-        elif isinstance(mask := constant_factor(node), torch.Tensor) and mask.ndim:
-            count = number(mask.sum())
+    selections: list[Any] = []
+    for node in islice(chain(term.node), 1, 6):
+        name = node.name()
+        if name.startswith("SelectBack"):
+            selections.insert(0, node)
+        if name.startswith("IndexBack"):
+            mask = torch.ones(node._input_metadata[0].shape[0])
+        elif name.startswith("NllLoss"):
+            mask = node._saved_target != signed(node._saved_ignore_index)
         else:
-            continue
-        if count in (0, 1):
-            return int(count)
+            mask = ~node._saved_mask if name.startswith("MaskedFillBack") else constant_factor(node)
+        if isinstance(mask, torch.Tensor) and mask.ndim:
+            for each in selections if mask.shape == torch.Size(node._input_metadata[0].shape) else ():
+                if inputs_of(each)[0] == mask.shape:
+                    mask = mask.select(signed(each._saved_dim), signed(each._saved_index))
+            if (count := number(mask.sum())) in (0, 1):
+                return int(count)
     return None
 
 

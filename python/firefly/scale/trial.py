@@ -139,7 +139,8 @@ class Trial:
 
     def _pieces(self, batch: Any, samples: int, limit: int) -> bytes | None:
         """Returns a few samples and their two halves, each with its size. None means that the batch cannot be split."""
-        number = min(samples, max(limit, _MIN_SAMPLES), _MAX_SAMPLES)
+        # A pipeline remembers the results of each shape, which may have been computed without gradients.
+        number = min(samples, max(limit, _MIN_SAMPLES if self._plan.pp == 1 else 2), _MAX_SAMPLES)
         # Unequal halves reveal wrong counts, but some models cannot take a single sample.
         first = max((number - 1) // 2, min(number // 2, 2))
         with suppress(PlanError, pickle.PicklingError, TypeError, AttributeError):
