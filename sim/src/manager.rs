@@ -148,6 +148,8 @@ impl World {
             decisions.publishes && (dies.is_none() || self.manager.bug == Some(Bug::PublishFirst));
         if publishes {
             self.publish(Rc::new(state.tables()));
+        } else if !decisions.publishes && decisions.writes.iter().any(is_decision) {
+            self.check_published(&state.tables());
         }
         if dies.is_some() {
             self.reach("managers that crash during a decision");
@@ -156,6 +158,18 @@ impl World {
         }
         self.manager.state = Some(state);
         Some(decisions.reply)
+    }
+
+    /// Readers get a table only when its version changes.
+    fn check_published(&mut self, now: &Tables) {
+        let shown = |entry: &ChainEntry| (entry.chain.clone(), entry.preferred.clone(), entry.moving);
+        let known = Rc::clone(&self.manager.published);
+        let mut entries = known.chains.values().zip(now.chains.values());
+        if known.routing_version == now.routing_version
+            && let Some((_, new)) = entries.find(|(old, new)| shown(old) != shown(new))
+        {
+            self.truth.fail("every change of a chain is published", None, format!("{new:?}"));
+        }
     }
 
     fn publish(&mut self, table: Rc<Tables>) {
@@ -257,8 +271,11 @@ impl World {
         if found.routing_version < known.routing_version
             || (found.routing_version == known.routing_version && decided(&found) != decided(&known))
         {
-            let detail =
-                format!("{} was published, {} is stored", known.routing_version, found.routing_version);
+            let changed = decided(&known).into_iter().zip(decided(&found)).find(|(old, new)| old != new);
+            let detail = format!(
+                "{} was published, {} is stored: {changed:?}",
+                known.routing_version, found.routing_version
+            );
             self.truth.fail("the manager's published state survives its crash", None, detail);
         }
         for (before, entry) in known.chains.values().zip(found.chains.values()) {

@@ -115,6 +115,7 @@ impl ManagerState {
             self.moving.insert(id);
             planner.record_removal(from);
             work.writes.insert(Write::Chain(id));
+            work.publishes = true;
         }
     }
 }
