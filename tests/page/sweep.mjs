@@ -11,8 +11,8 @@ sys.path.append(os.path.dirname(os.environ["LD_PRELOAD"]))
 from _firefly_probe import results
 index = int(os.environ["FIREFLY_ARRAY_INDEX"])
 sys.argv += ["--seed", "1", "--lr", ${JSON.stringify(RATES)}[index]]
-results.record_arguments()
 scalars = results.Scalars()
+scalars.record_arguments()
 for loss in [[5, 3, 3.5], [5, 2, 4], []][index]:
     scalars.add({"<b>val-loss</b>": loss})`;
 
@@ -30,6 +30,7 @@ export async function sweep(page, run) {
   }
   await page.getByRole("link", { name: "arguments" }).click();
   await page.locator("th[aria-sort=ascending]").filter({ hasText: "arguments" }).waitFor();
+  await page.getByRole("cell", { name: `--lr ${RATES[0]}` }).waitFor();
   assert.deepEqual(await page.locator(".results td:nth-child(3)").allInnerTexts(), RATES.map((rate) => `--lr ${rate}`));
   await page.goto(`${address}/compare?jobs=rates`);
   await page.getByText(/\[1\] --lr 0.01/).first().waitFor();
