@@ -96,7 +96,8 @@ class _Snapshot:
 
 
 def _is_users_code(path: str, working_directory: str) -> bool:
-    if _is_below(path, os.path.realpath(os.path.dirname(os.__file__))):
+    # Each attempt gets a new copy of the probe, which is below a working directory such as `/`.
+    if any(_is_below(path, os.path.realpath(os.path.dirname(file))) for file in (os.__file__, __file__)):
         return False
     while path != os.sep:
         path = os.path.dirname(path)
