@@ -508,16 +508,24 @@ impl File {
 
     /// Makes `offset .. offset + len` read as zeros, and extends the file unless `keep_size`.
     pub async fn zero_range(&self, offset: u64, len: u64, keep_size: bool) -> Result<(), FsError> {
-        let start = self.write_start();
+        let mut start = self.write_start();
         self.inode
             .wait_for_chains(offset..offset.saturating_add(len).min(self.length()), Route::Direct)
             .await?;
         let _alone = loop {
             self.find_end().await?;
+            // This comes first, because dropping shared chunks already changes the file.
+            self.compare_with(start)?;
+            start = self.write_start();
             let alone = self.inode.lock_exclusively().await?;
             self.check_write(offset, 0)?;
             self.inode.order_write(&mut self.inode.state())?;
-            self.inode.prepare_hole(offset, offset.saturating_add(len)).await?;
+            self.inode.drop_shared(offset, offset.saturating_add(len)).await?;
+            // That raises the truncate version, which must not look like a fence after a later expiry.
+            if !self.has_expired_since(start) {
+                start = self.write_start();
+            }
+            self.inode.prepare(offset, offset.saturating_add(len)).await?;
             if !self.was_stopped() {
                 break alone;
             }

@@ -529,10 +529,9 @@ impl OpenInode {
         self.prepare_by(|state| state.shared_at(offset, end)).await
     }
 
-    /// The same before these bytes are removed.
-    pub(crate) async fn prepare_hole(&self, offset: u64, end: u64) -> Result<(), FsError> {
-        self.prepare_by(|state| state.shared_within(offset, end).or_else(|| state.shared_at(offset, end)))
-            .await
+    /// Turns the shared chunks that lie entirely in the range into holes, so that a punch need not copy them.
+    pub(crate) async fn drop_shared(&self, offset: u64, end: u64) -> Result<(), FsError> {
+        self.prepare_by(|state| state.shared_within(offset, end)).await
     }
 
     async fn prepare_by(&self, wanted: impl Fn(&mut State) -> Option<Chunks>) -> Result<(), FsError> {

@@ -89,8 +89,9 @@ fn promises_hold_for_regression_seeds() {
     for seed in [983, 1182, 1342, 1838, 2251, 2448, 2627, 2805] {
         assert_eq!(simulate(options(seed)).violation, None, "seed {seed}");
     }
-    // In 1309, a client repeats its request for exclusive access to an erasure-coded file.
-    for seed in [1309, 1566] {
+    // In 1309, a client repeats its request for exclusive access to an erasure-coded file. In 502 and 793, a punch
+    // drops shared chunks shortly before or after its client expires.
+    for seed in [502, 793, 1309, 1566] {
         assert_eq!(simulate(Options { snapshots: true, ..options(seed) }).violation, None, "seed {seed}");
     }
 }
