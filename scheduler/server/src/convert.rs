@@ -330,6 +330,7 @@ pub(crate) fn listed_to(job: &Job, view: View<'_>, detail: Detail, reasons: &mut
         requeued_epoch: job.requeued.map_or(0, |(epoch, _)| epoch.0),
         redacted: false,
         expected_start_unix_ms: 0,
+        queue_position: 0,
         merged_indices: Vec::new(),
         priority: job.priority,
         saved_step: saved.map_or(job.saved_step, |s| s.step),

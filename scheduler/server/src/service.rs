@@ -507,20 +507,22 @@ impl Scheduler for Service {
         request: Request<wire::ReorderJobRequest>,
     ) -> Result<Response<wire::Job>, Status> {
         let caller = Caller::of(&request)?;
-        let wire::ReorderJobRequest { job, priority, user_rank } = request.into_inner();
+        let wire::ReorderJobRequest { job, priority, user_rank, reason } = request.into_inner();
         let selected = self.select(job, &caller).await?;
         if priority.is_none() && user_rank.is_none() {
             let what = "specify a priority, or a position among the user's own jobs";
             return Err(convert::status(ErrorKind::InvalidArgument, what));
         }
+        let detail =
+            |value: i32| if reason.is_empty() { value.to_string() } else { format!("{value}: {reason}") };
         if let Some(priority) = priority {
             let asker = caller.clone();
             self.actor.query(move |view| check_priority(priority, &asker, view.core.policy())).await??;
-            let act = self.act_on(&selected, caller.act("priority", "", priority)).await?;
+            let act = self.act_on(&selected, caller.act("priority", "", detail(priority))).await?;
             self.answered(selected.event(|job| Event::SetPriority { job, priority }), act).await?;
         }
         if let Some(rank) = user_rank {
-            let act = self.act_on(&selected, caller.act("place among own jobs", "", rank)).await?;
+            let act = self.act_on(&selected, caller.act("place among own jobs", "", detail(rank))).await?;
             self.answered(selected.event(|job| Event::SetUserRank { job, rank }), act).await?;
         }
         self.shown(selected, &caller).await

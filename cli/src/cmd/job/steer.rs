@@ -41,7 +41,8 @@ impl Wish {
                 scheduler.update_job(UpdateJobRequest { job, ..(**update).clone() }).await
             }
             Wish::Reorder { priority, rank } => {
-                let request = ReorderJobRequest { job, priority: *priority, user_rank: *rank };
+                let request =
+                    ReorderJobRequest { job, priority: *priority, user_rank: *rank, reason: String::new() };
                 scheduler.reorder_job(request).await
             }
         };

@@ -100,7 +100,7 @@ limits! {
     StopJobRequest { job: JOB, reason: REASON }
     HoldJobRequest { job: JOB, reason: REASON }
     SignalJobRequest { job: JOB }
-    ReorderJobRequest { job: JOB }
+    ReorderJobRequest { job: JOB, reason: REASON }
     LogsRequest { job: JOB }
     TraceRequest { job: JOB, ranks: Entries(MAX_RANKS, Number) }
     StacksRequest { job: JOB, ranks: Entries(MAX_RANKS, Number) }

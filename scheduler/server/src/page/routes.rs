@@ -229,7 +229,7 @@ async fn job_action(session: WebSession, Path((job, action)): Path<(String, Stri
         }
         "resume" => drop(service.resume_job(session.ask("ResumeJob", wire::GetJobRequest { job })?).await?),
         "priority" => {
-            let request = wire::ReorderJobRequest { job, priority, user_rank: None };
+            let request = wire::ReorderJobRequest { job, priority, user_rank: None, reason };
             drop(service.reorder_job(session.ask("ReorderJob", request)?).await?);
         }
         "again" => return resubmit(&session, job, key).await,

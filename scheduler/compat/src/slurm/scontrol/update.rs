@@ -92,7 +92,7 @@ async fn update_job(job: String, settings: Settings<'_>, global: &Global) -> Res
     }
     if priority.is_some() {
         scheduler
-            .reorder_job(ReorderJobRequest { job, priority, user_rank: None })
+            .reorder_job(ReorderJobRequest { job, priority, ..Default::default() })
             .await
             .map_err(|s| sentence(&s))?;
     }
