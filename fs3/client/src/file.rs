@@ -596,9 +596,8 @@ fn route(data: &Source<'_>, durability: Durability) -> Route {
 async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<(), FsError> {
     inode.flush_create().await?;
     let mut waits = writes && inode.flush_data().await;
-    let session = match std::mem::replace(&mut *hold.lock().await, Hold::Ended) {
-        Hold::Session(session) if session != 0 => session,
-        _ => return if writes { inode.flush().await } else { Ok(()) },
+    let Some(session) = hold.lock().await.end() else {
+        return if writes { inode.flush().await } else { Ok(()) };
     };
     loop {
         let one = inode.publishing.lock().await;

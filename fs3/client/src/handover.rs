@@ -18,7 +18,6 @@ use firefly_types::ErrorKind;
 use prost::Message;
 use std::mem::ManuallyDrop;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::OwnedRwLockWriteGuard;
 use tokio_util::sync::CancellationToken;
 
@@ -76,7 +75,9 @@ impl Fs3 {
             open.write_zeros().await.unwrap_or_else(|error| open.record(error));
         }
         shared.settle_metadata().await;
-        shared.readers.hold(&shared.meta, Duration::ZERO).await;
+        shared.readers.hold_separately(&shared.meta).await;
+        // That has closed the shared sessions.
+        shared.settle_metadata().await;
         flushed
     }
 

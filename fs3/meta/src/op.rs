@@ -278,7 +278,18 @@ impl<'a> Op<'a> {
 
     /// The open sessions on a file.
     pub(crate) fn sessions(&mut self, id: InodeId) -> Result<Vec<(Vec<u8>, SessionRecord)>, MetaError> {
-        self.all(keys::sessions(id))?.into_iter().map(|(k, v)| Ok((k, SessionRecord::decode(&v)?))).collect()
+        self.sessions_in(keys::sessions(id))
+    }
+
+    /// The sessions that have a file open for writing. The cost does not depend on the number of readers.
+    pub(crate) fn write_sessions(&mut self, id: InodeId) -> Result<Vec<(Vec<u8>, SessionRecord)>, MetaError> {
+        let mut sessions = self.sessions_in(keys::write_sessions(id))?;
+        sessions.retain(|(_, session)| session.write);
+        Ok(sessions)
+    }
+
+    fn sessions_in(&mut self, range: keys::KeyRange) -> Result<Vec<(Vec<u8>, SessionRecord)>, MetaError> {
+        self.all(range)?.into_iter().map(|(k, v)| Ok((k, SessionRecord::decode(&v)?))).collect()
     }
 
     /// Everything in a range, page by page.
@@ -323,9 +334,9 @@ impl<'a> Op<'a> {
     pub(crate) fn stop_writers(&mut self, inode: &mut InodeRecord, own: bool) -> Result<(), MetaError> {
         self.claim.touch(inode.id);
         let mut gone = false;
-        for (_, session) in self.sessions(inode.id)? {
+        for (_, session) in self.write_sessions(inode.id)? {
             let is_own = session.client == self.client;
-            if !session.write || (is_own && !own) {
+            if is_own && !own {
                 continue;
             }
             // Who asks is there, and knows what it has missed once it polls again.
@@ -357,9 +368,9 @@ impl<'a> Op<'a> {
             return Ok(Vec::new());
         }
         let mut others: Vec<ClientId> = self
-            .sessions(id)?
+            .write_sessions(id)?
             .into_iter()
-            .filter(|(_, session)| session.write && session.client != self.client)
+            .filter(|(_, session)| session.client != self.client)
             .map(|(_, session)| session.client)
             .filter(|client| {
                 kind == wire::InodeKind::Directory || self.claim.liveness(*client) != Liveness::Dead
@@ -616,7 +627,7 @@ impl<'a> Op<'a> {
     /// measured lengths are void.
     pub(crate) fn count_truncate(&mut self, inode: &mut InodeRecord) -> Result<(), MetaError> {
         inode.truncates += 1;
-        for (key, mut session) in self.sessions(inode.id)? {
+        for (key, mut session) in self.write_sessions(inode.id)? {
             if session.client == self.client {
                 session.truncates = inode.truncates;
                 self.tx.put(&key, &session.encode());

@@ -311,6 +311,39 @@ async fn reading_opens_a_session_only_if_it_takes_long() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_share_a_session_until_the_last_closes_or_a_handover_separates_them() {
+    let cluster = Cluster::start().await;
+    let publish_every = std::time::Duration::from_millis(200);
+    let fs = Fs3::connect(ClientOptions { publish_every, ..cluster.options() }).await.unwrap();
+    let file = new_file(&fs, "f").await;
+    file.close().await.unwrap();
+    cluster.wait_for_closes().await;
+    let sessions = || cluster.meta.state.lock().unwrap().sessions.len();
+    for is_handed_over in [false, true] {
+        let open = |_| async { fs.open(&ME, file.inode_id(), OpenMode::default()).await.unwrap().1 };
+        let mut readers = futures::future::join_all((0..50).map(open)).await;
+        while sessions() == 0 {
+            tokio::time::sleep(publish_every).await;
+        }
+        tokio::time::sleep(2 * publish_every).await;
+        // The opens may span several passes.
+        assert!(sessions() < 10, "{} sessions", sessions());
+        if is_handed_over {
+            fs.flush_for_handover().await.unwrap();
+            assert_eq!(sessions(), readers.len());
+        }
+        let last = readers.pop().unwrap();
+        for reader in readers {
+            reader.close().await.unwrap();
+        }
+        fs.flush_for_handover().await.unwrap();
+        assert_eq!(sessions(), 1);
+        last.close().await.unwrap();
+        cluster.wait_for_closes().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whole_blocks_are_read_ahead_only_of_what_is_read_in_sequence() {
     let cluster = Cluster::start().await;
     let fs = cluster.connect().await;

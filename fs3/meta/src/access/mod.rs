@@ -156,8 +156,9 @@ impl<'a> Op<'a> {
         let mut read = is_owner || user.has(inode, Right::Read) || user.has(inode, Right::Execute);
         let mut write = is_owner || is_writable && user.has(inode, Right::Write);
         if !read || write != is_writable {
+            let sessions = if read { self.write_sessions(inode.id) } else { self.sessions(inode.id) };
             // If the store fails, so does the operation's commit or next read.
-            for (_, session) in self.sessions(inode.id).unwrap_or_default() {
+            for (_, session) in sessions.unwrap_or_default() {
                 read |= session.client == self.client && !session.write;
                 write |= session.client == self.client && session.write;
             }

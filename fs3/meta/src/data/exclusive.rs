@@ -39,8 +39,8 @@ impl FileData {
     /// Whether another client had the file open for writing when it became unresponsive. It may have written
     /// beyond the committed length, and those bytes would appear when the file is extended.
     pub(crate) fn has_dead_writer(&self, id: InodeId, by: ClientId) -> Result<bool, MetaError> {
-        let (from, to) = keys::sessions(id);
-        for (_, value) in self.txns.kv().begin().snapshot_range(&from, &to, PAGE)? {
+        let (from, to) = keys::write_sessions(id);
+        for (_, value) in self.txns.kv().begin().snapshot_range(&from, &to, usize::MAX)? {
             let session = SessionRecord::decode(&value)?;
             let is_writer = session.write && session.client != by;
             if is_writer && self.recaller.has_left(session.client, id) {

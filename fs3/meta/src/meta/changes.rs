@@ -176,6 +176,9 @@ impl Meta {
             }
             Change::Create(new) if new.kind == Kind::File => self.ids.for_file(kv).await?,
             Change::Create(_) => self.ids.for_inode(kv).await?,
+            Change::Open(request) if !request.write => {
+                Fresh { session: self.ids.for_session(kv).await? | keys::READER_FLAG, ..none }
+            }
             Change::Open(_) | Change::HoldNames { .. } => {
                 Fresh { session: self.ids.for_session(kv).await?, ..none }
             }

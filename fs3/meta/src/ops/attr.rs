@@ -180,13 +180,13 @@ pub(crate) fn note_truncation(op: &mut Op<'_>, inode: &mut InodeRecord) -> Resul
 /// ftruncate: whoever has the file open for writing may cut it, whatever its mode says now.
 pub(crate) fn holds_write_session(op: &mut Op<'_>, inode: &InodeRecord) -> Result<bool, MetaError> {
     let (client, uid) = (op.client, op.cred.uid);
-    Ok(op.sessions(inode.id)?.iter().any(|(_, s)| s.write && s.client == client && s.uid == uid))
+    Ok(op.write_sessions(inode.id)?.iter().any(|(_, s)| s.client == client && s.uid == uid))
 }
 
 /// As [`holds_write_session`], whoever opened it: a program may have given up its rights since.
 fn has_write_session(op: &mut Op<'_>, inode: &InodeRecord) -> Result<bool, MetaError> {
     let client = op.client;
-    Ok(op.sessions(inode.id)?.iter().any(|(_, s)| s.write && s.client == client))
+    Ok(op.write_sessions(inode.id)?.iter().any(|(_, s)| s.client == client))
 }
 
 /// By the mode or by an open session.

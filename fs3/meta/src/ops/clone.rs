@@ -174,7 +174,7 @@ pub(crate) fn freeze(op: &mut Op<'_>, from: &mut InodeRecord, data: DataId) -> R
     }
     let all = from.extents();
     let has_own = !all.is_empty() && all != from.shares;
-    let is_written = op.sessions(from.id)?.iter().any(|(_, session)| session.write);
+    let is_written = !op.write_sessions(from.id)?.is_empty();
     if has_own || is_written {
         op.claim.take_data(from.id);
         if op.claim.is_busy() {

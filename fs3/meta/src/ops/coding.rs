@@ -119,7 +119,7 @@ pub(crate) fn begin(
     if inode.kind == Kind::Directory {
         return Ok(Next::Directory);
     }
-    if op.sessions(id)?.iter().any(|(_, session)| session.write) || !is_idle(&inode, op.now, idle) {
+    if !op.write_sessions(id)?.is_empty() || !is_idle(&inode, op.now, idle) {
         return Ok(Next::Later);
     }
     let chunk_bytes = u64::from(inode.layout.chunk_bytes.max(1));

@@ -213,8 +213,8 @@ pub(crate) fn end(op: &mut Op<'_>, opened: &[Opened]) -> Result<(), MetaError> {
 /// The newest truncate count that a write session of this client knows of.
 fn newest_known(op: &mut Op<'_>, inode: &InodeRecord) -> Result<u64, MetaError> {
     let client = op.client;
-    let mine = op.sessions(inode.id)?;
-    let newest = mine.iter().filter(|(_, s)| s.write && s.client == client).map(|(_, s)| s.truncates).max();
+    let mine = op.write_sessions(inode.id)?;
+    let newest = mine.iter().filter(|(_, s)| s.client == client).map(|(_, s)| s.truncates).max();
     // Somebody without a session (permitted by the mode) can only mean the file as it is.
     Ok(newest.unwrap_or(inode.truncates))
 }

@@ -95,7 +95,7 @@ pub(crate) fn has_writers(op: &mut Op<'_>, page: &Page, of_files: bool) -> Resul
     }
     let inodes = page.entries.iter().filter_map(|(_, inode)| inode.as_ref());
     for id in inodes.filter(|inode| of_files || inode.kind == Kind::Directory).map(|inode| inode.id) {
-        if op.sessions(id)?.iter().any(|(_, session)| session.write) {
+        if !op.write_sessions(id)?.is_empty() {
             return Ok(true);
         }
     }

@@ -3,6 +3,7 @@
 
 use super::codec::fixed;
 use crate::error::MetaError;
+use firefly_proto::meta_compat::SESSION_FLAG;
 use firefly_types::{ClientId, DataId, Generation, InodeId};
 use fs3_core::shares::Data;
 
@@ -200,6 +201,15 @@ pub fn session(id: InodeId, session: u64) -> Vec<u8> {
 /// All open sessions on a file.
 pub fn sessions(id: InodeId) -> KeyRange {
     under(key(tag::SESSION, &[&id.0.to_be_bytes()]))
+}
+
+/// Set in the number of a session that was opened only for reading. Such sessions sort after the writers' sessions, so
+/// that a search for writers neither visits nor conflicts with them.
+pub(crate) const READER_FLAG: u64 = 1 << 61;
+
+/// The part of [`sessions`] that has all writers and delegations. Some readers are in it too.
+pub(crate) fn write_sessions(id: InodeId) -> KeyRange {
+    (sessions(id).0, session(id, SESSION_FLAG | READER_FLAG))
 }
 
 /// The session in a key of [`sessions`].

@@ -26,7 +26,7 @@ impl Snapshots {
     pub(crate) async fn register_writer(&self, caller: &Caller, id: InodeId) -> Result<(), MetaError> {
         let key = keys::sessionless_writer(id, caller.client);
         let needs_record = |op: &mut Op<'_>| {
-            if op.sessions(id)?.iter().any(|(_, session)| session.write && session.client == caller.client) {
+            if op.write_sessions(id)?.iter().any(|(_, session)| session.client == caller.client) {
                 return Ok(false);
             }
             let age = op.tx.get(&key)?.map(|record| age(&record, self.txns.clock().tick())).transpose()?;

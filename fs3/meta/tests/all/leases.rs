@@ -4,6 +4,8 @@ use crate::common::OPEN_ROOT;
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
 use firefly_store::MemKv;
+use firefly_types::costs::Costs;
+use fs3_core::leases::LIVENESS_TIMEOUT;
 use fs3_meta::clock::WallClock;
 use fs3_meta::layout::ClusterLayout;
 use fs3_meta::{Meta, MetaError};
@@ -378,6 +380,31 @@ async fn late_duplicates_neither_start_nor_end_a_hold() {
     release(&a, 8).await;
     waiting.await.unwrap().unwrap();
     release(&b, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn readers_of_a_file_add_no_work_to_each_other_and_hide_no_dead_writer() {
+    let meta = crate::common::node::server().await;
+    let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
+    let file = a.create("f", false).await.inode.unwrap().inode_id;
+    let mut steps = Vec::new();
+    for _ in 0..600 {
+        let start = Costs::now();
+        b.lookup("f").await.unwrap();
+        b.open(file, false, false).await.unwrap();
+        steps.push(Costs::since(start).allocations);
+    }
+    let (early, late) = (steps[10..20].iter().min().unwrap(), steps[590..].iter().min().unwrap());
+    assert!(*late < 2 * early, "{early} allocations with 10 readers, and {late} with 590");
+
+    // The bytes that the writer may have left beyond the file's end must be cut before anybody extends it.
+    let opened = a.open(file, true, false).await.unwrap().inode.unwrap();
+    a.watcher.abort();
+    tokio::time::sleep(2 * LIVENESS_TIMEOUT).await;
+    let request =
+        GetAttrRequest { caller: caller(2, 0), inode_id: file, settled: true, ..Default::default() };
+    let settled = call::<InodeReply>(&meta, method::GET_ATTR, &request).await.unwrap().inode.unwrap();
+    assert!(settled.truncate_version > opened.truncate_version, "the writer was not fenced");
 }
 
 #[tokio::test]
