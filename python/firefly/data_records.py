@@ -3,41 +3,18 @@
 python/native/src/records reads and writes the files without the GIL. docs/formats.md describes the format.
 """
 
-import ctypes
 import os
-import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from ctypes import POINTER, byref, c_char_p, c_int, c_size_t, c_uint64, c_void_p
-from functools import cache, partial
 from typing import Any
 
 import numpy as np
 from torch.utils.data import Dataset
 
-from ._native import Text, call, call_blocking, functions, threads
+from ._native import library, threads
 from ._paths import local_path
 
 __all__ = ["Records", "write_records"]
-
-
-@cache
-def _library() -> ctypes.CDLL:
-    """Loads the library on first use, because `Batches` works without it."""
-    return functions(
-        ("ffd_open", c_int, (c_char_p, c_uint64, POINTER(c_void_p), c_void_p, Text)),
-        ("ffd_start", c_int, (c_void_p, c_void_p, c_size_t, c_int, POINTER(c_void_p), Text)),
-        ("ffd_wait", c_int, (c_void_p, c_int, c_void_p, Text)),
-        ("ffd_forget", None, (c_void_p,)),
-        ("ffd_check", c_int, (c_void_p, c_size_t, Text)),
-        ("ffd_close", None, (c_void_p,)),
-        ("ffd_create", c_int, (c_char_p, c_uint64, c_uint64, POINTER(c_void_p), Text)),
-        ("ffd_append", c_int, (c_void_p, c_uint64, c_size_t, Text)),
-        ("ffd_finish", c_int, (c_void_p, c_int, Text)),
-    )
-
-
-_call = partial(call, ValueError)
 
 Path = str | os.PathLike[str]
 
@@ -61,8 +38,7 @@ def write_records(
         raise ValueError(f"part {part} of {parts} does not exist")
     if parts is None and part:
         raise ValueError("`part` needs `parts`")
-    writer = c_void_p()
-    _call(_library().ffd_create, os.fsencode(local_path(path)), part, parts or 0, byref(writer))
+    writer = library().Writer(os.fsdecode(local_path(path)), part, parts or 0)
     number, complete = 0, False
     try:
         for number, sample in enumerate(samples, 1):
@@ -72,36 +48,21 @@ def write_records(
             except (TypeError, ValueError, BufferError) as error:
                 what = f"{os.fspath(path)}: sample {number - 1} is {type(content).__name__}, not bytes"
                 raise TypeError(f"{what}: pass `encode`, a function that converts it to bytes") from error
-            _call(_library().ffd_append, writer, memory.ctypes.data, memory.size)
+            writer.append(memory)
         complete = True
     finally:
-        _call(_library().ffd_finish, writer, complete)
+        writer.finish(complete)
     return number
 
 
-class _Batch:
-    """Samples whose reads have started. It owns their memory."""
+class _BatchMemory(np.ndarray):
+    """The memory of a batch's views. `detached` recognises them by this type."""
 
-    def __init__(self, records: c_void_p, wanted: np.ndarray, prefetch: bool) -> None:
-        self.process, self._count, self._handle = os.getpid(), len(wanted), c_void_p()
-        _call(_library().ffd_start, records, wanted.ctypes.data, len(wanted), prefetch, byref(self._handle))
-        self._free = weakref.finalize(self, _library().ffd_forget, self._handle)
-        # Exit handlers and daemon threads may still use its views.
-        self._free.atexit = False
 
-    def contents(self, views: bool) -> list[bytes] | list[memoryview]:
-        """Waits for the samples. Call it only once."""
-        ranges = np.empty((self._count + 1, 2), np.uint64)
-        call_blocking(ValueError, _library().ffd_wait, self._handle, views, ranges.ctypes.data)
-        (address, size), *samples = ranges.tolist()
-        # The views refer to the array, and the array refers to this object.
-        self.__array_interface__ = {"version": 3, "typestr": "|u1", "shape": (size,), "data": (address, True)}
-        memory = np.asarray(self).data
-        if views:
-            return [memory[start:end] for start, end in samples]
-        contents = [memory[start:end].tobytes() for start, end in samples]
-        self._free()
-        return contents
+def _views(batch: Any) -> list[memoryview]:
+    ranges = batch.ranges()
+    memory = np.asarray(batch).view(_BatchMemory).data
+    return [memory[start:end] for start, end in ranges]
 
 
 class Records(Dataset[Any]):
@@ -116,14 +77,11 @@ class Records(Dataset[Any]):
         self, path: Path, decode: Callable[[Any], Any] | None = None, *, cache: bool | None = None, views: bool = False
     ) -> None:
         self.path, self.decode, self.cache, self.views = local_path(path), decode, cache, views
-        self._prefetched: dict[bytes, _Batch] = {}
+        self._prefetched: dict[bytes, Any] = {}
         memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         largest = memory // 2 if cache is None else 2**64 - 1 if cache else 0
-        handle, about = c_void_p(), np.zeros(2, np.uint64)
-        _call(_library().ffd_open, os.fsencode(path), largest, byref(handle), about.ctypes.data)
-        self._handle = handle
-        self._length, self._identity = map(int, about)
-        weakref.finalize(self, _library().ffd_close, handle)
+        self._handle = library().Records(os.fsdecode(path), largest)
+        self._length, self._identity = self._handle.describe()
 
     def __len__(self) -> int:
         return self._length
@@ -140,7 +98,8 @@ class Records(Dataset[Any]):
 
     def read(self, indices: Sequence[int]) -> Iterator[Any]:
         """Reads several samples in one request. The iterator decodes them lazily."""
-        contents = self._take_batch(self._checked(indices), prefetch=False).contents(self.views)
+        batch = self._take_batch(self._checked(indices), prefetch=False)
+        contents = _views(batch) if self.views else batch.copies()
         return iter(contents) if self.decode is None else map(self.decode, contents)
 
     def prefetch(self, indices: Sequence[int]) -> None:
@@ -159,13 +118,13 @@ class Records(Dataset[Any]):
 
     def check(self) -> None:
         """Reads all samples, and raises an error if one is corrupt."""
-        _call(_library().ffd_check, self._handle, threads())
+        self._handle.check(threads())
 
-    def _take_batch(self, wanted: np.ndarray, *, prefetch: bool) -> _Batch:
+    def _take_batch(self, wanted: np.ndarray, *, prefetch: bool) -> Any:
         """Removes the batch from the prefetched ones, or starts it. A forked process cannot use its parent's."""
         batch = self._prefetched.pop(wanted.tobytes(), None)
         if batch is None or batch.process != os.getpid():
-            return _Batch(self._handle, wanted, prefetch=prefetch)
+            return self._handle.start(wanted.tobytes(), prefetch)
         return batch
 
     def _checked(self, indices: Sequence[int]) -> np.ndarray:
@@ -210,5 +169,5 @@ def reads_batches(dataset: object) -> bool:
 
 def detached(sample: Any) -> Any:
     """Converts a view of packed samples to bytes, and returns anything else as it is."""
-    is_view = isinstance(sample, memoryview) and isinstance(getattr(sample.obj, "base", None), _Batch)
+    is_view = isinstance(sample, memoryview) and isinstance(sample.obj, _BatchMemory)
     return bytes(sample) if is_view else sample

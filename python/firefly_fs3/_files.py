@@ -7,7 +7,7 @@ from typing import Any
 
 from fsspec.spec import AbstractBufferedFile
 
-from . import _client
+from ._client import library
 
 # Small, because the client reads ahead itself, and random reads would pay for a larger one.
 READ_BUFFER_BYTES = 64 << 10
@@ -23,14 +23,14 @@ class RawReader(io.RawIOBase):
         self._open(inode)
 
     def _open(self, inode: int | None) -> None:
-        handle, details = _client.call(_client.connection(self._state), "open", path=self.path, write=False)
+        handle, details = library().Client(self._state).open(self.path)
         if inode not in (None, details["ino"]):
-            _client.close(handle)
+            handle.close(commit=False)
             message = f"cannot read {self.path}: it was replaced since it was first opened; open it again"
             raise OSError(errno.ESTALE, message)
         self._handle, self.details, self._pid = handle, details, os.getpid()
 
-    def _current_handle(self) -> int:
+    def _current_handle(self) -> Any:
         if self.closed:
             raise ValueError("I/O operation on closed file")
         if self._pid != os.getpid():
@@ -38,7 +38,7 @@ class RawReader(io.RawIOBase):
         return self._handle
 
     def current_size(self) -> int:
-        return _client.call(self._current_handle(), "stat_file")["size"]
+        return self._current_handle().size()
 
     def readable(self) -> bool:
         return True
@@ -60,7 +60,7 @@ class RawReader(io.RawIOBase):
         return offset
 
     def readinto(self, buffer: Any) -> int:
-        count = _client.read(self._current_handle(), self._position, buffer)
+        count = self._current_handle().read(self._position, buffer)
         self._position += count
         return count
 
@@ -78,7 +78,7 @@ class RawReader(io.RawIOBase):
         is_own = not self.closed and self._pid == os.getpid()
         super().close()
         if is_own:
-            _client.close(self._handle)
+            self._handle.close(commit=False)
 
 
 class Reader(io.BufferedReader):

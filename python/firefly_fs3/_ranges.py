@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
-from . import _client
+from ._client import library
 
 Range = tuple[Any, int | None, int | None]
 """A path, a start and an end."""
@@ -18,37 +18,17 @@ def per_path(bounds: Any, count: int) -> list[int | None]:
 
 def read_ranges(state: str | None, normalise: Callable[[Any], str], ranges: list[Range]) -> list[bytes | Exception]:
     """Returns the content or the error of each range."""
-    results: list[bytes | Exception] = [b""] * len(ranges)
-    encode = cache(lambda path: _client.encode(normalise(path)))
-    by_path: dict[str, list[int]] = {}
-    for index, (path, _, _) in enumerate(ranges):
+    results: dict[int, bytes | Exception] = {}
+    paths: dict[str, int] = {}
+    number = cache(lambda path: paths.setdefault(normalise(path), len(paths)))
+    reads = {}
+    for index, (path, start, end) in enumerate(ranges):
         try:
-            by_path.setdefault(encode(path), []).append(index)
+            reads[index] = number(path), slice(start, end)
         except (AttributeError, TypeError, ValueError) as error:
             results[index] = error
     try:
-        handle, files = _client.open_many(_client.connection(state), list(by_path))
+        results.update(zip(reads, library().Client(state).read_ranges(list(paths), list(reads.values())), strict=True))
     except OSError as error:
-        return [result if isinstance(result, Exception) else error for result in results]
-    try:
-        reads: dict[int, tuple[int, int, int]] = {}
-        for indices, file in zip(by_path.values(), files, strict=True):
-            for index in indices:
-                read = file if isinstance(file, OSError) else _resolve(*file, *ranges[index][1:])
-                if isinstance(read, Exception):
-                    results[index] = read
-                else:
-                    reads[index] = read
-        for index, result in zip(reads, _client.read_ranges(handle, list(reads.values())), strict=True):
-            results[index] = result
-    finally:
-        _client.close(handle)
-    return results
-
-
-def _resolve(file: int, size: int, start: int | None, end: int | None) -> tuple[int, int, int] | TypeError:
-    try:
-        first, last, _ = slice(start, end).indices(size)
-    except TypeError as error:
-        return error
-    return file, first, max(last - first, 0)
+        results.update(dict.fromkeys(reads, error))
+    return [results[index] for index in range(len(ranges))]

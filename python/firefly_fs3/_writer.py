@@ -1,6 +1,7 @@
 """Writers, and their completion by `close`, by garbage collection and at exit.
 
-As in `_client`, the code that finalisers reach uses only this module's own names.
+Finalisers write and close files while the interpreter clears other modules. So the code that they reach uses only
+this module's own names, and no Python code of the standard library.
 """
 
 import atexit
@@ -11,7 +12,6 @@ import os
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from ctypes import c_uint64
 from errno import EBADF, EIO
 from functools import cache
 from itertools import count
@@ -25,8 +25,9 @@ from typing import Any, NoReturn
 from warnings import warn
 from weakref import WeakSet, WeakValueDictionary
 
-from . import _client
+from ._client import library
 
+# The interpreter clears the original before it runs the last finalisers.
 globals()["__builtins__"] = vars(builtins).copy()
 
 Codec = Callable[..., Any]
@@ -71,12 +72,11 @@ class Output(io.RawIOBase):
     def __init__(
         self, state: str | None, path: str, mode: str, autocommit: bool, codec: Codec | None, permissions: int
     ) -> None:
-        self._state, self.path, self.mode, self.appends = state, path, mode, mode == "ab"
+        self._client, self.path, self.mode, self.appends = library().Client(state), path, mode, mode == "ab"
         self._autocommit, self._exception_at_open = autocommit or self.appends, exc_info()[1]
-        self._handle: int | None = None
+        self._has_file = False
         self._error: OSError | None = None
         self._encoder: Any = None
-        self._close_error: Any = None
         self._serial, self.is_abandoned = next(_serials), False
         self._permissions = permissions
         self._destination = _Destination() if self.appends else _destinations.setdefault((state, path), _Destination())
@@ -90,31 +90,28 @@ class Output(io.RawIOBase):
 
     def _open(self) -> None:
         _wrap_os_exit()
-        connection, self._position = _client.connection(self._state), c_uint64()
         if self.appends:
-            self._handle, details = _client.call(connection, "open", path=self.path, write=True)
-            self._position.value = details["size"]
+            self._file = self._client.append(self.path)
         else:
-            replace = self.mode == "wb"
-            self._handle = _client.call(connection, "create", path=self.path, replace=replace, mode=self._permissions)
-        self._pid, self._thread, self._lock = getpid(), get_ident(), Lock()
+            self._file = self._client.create(self.path, replace=self.mode == "wb", mode=self._permissions)
+        self._has_file, self._pid, self._thread, self._lock = True, getpid(), get_ident(), Lock()
         _outputs.add(self)
 
     def _is_open(self) -> bool:
-        return self._handle is not None and self._pid == getpid()
+        return self._has_file and self._pid == getpid()
 
     def writable(self) -> bool:
         return True
 
     def tell(self) -> int:
-        return self._position.value
+        return self._file.tell()
 
     def write(self, data: Any) -> int:
         """Writes encoded data."""
-        if self._handle is None or self._pid != getpid():
+        if not self._is_open():
             raise ValueError("I/O operation on closed file")
         with self._lock:
-            return _client.write(self._handle, self._position, data)
+            return self._file.write(data)
 
     def encode(self, data: Any) -> int:
         """Writes the program's data."""
@@ -140,11 +137,11 @@ class Output(io.RawIOBase):
 
     def sync(self) -> None:
         """Makes appended data durable. A new file is invisible until its commit, so it needs no sync."""
-        if self.appends and self._handle is not None and self._is_open():
+        if self.appends and self._is_open():
             try:
                 if self._encoder is not None and not self._encoder.closed:
                     self._encoder.flush()
-                _client.sync(self._handle)
+                self._file.sync()
             except OSError as error:
                 self._fail(error)
                 raise
@@ -157,7 +154,7 @@ class Output(io.RawIOBase):
             self._report_loss(error)
 
     def _report_loss(self, cause: object) -> None:
-        _client.note_loss()
+        self._client.note_loss()
         message = f"fs3://{self.path} was not written completely: {cause}; the exit status will be 1\n"
         write_descriptor(STDERR, message.encode(errors="replace"))
 
@@ -166,19 +163,17 @@ class Output(io.RawIOBase):
             self._encoder.close()
 
     def _release(self, commit: bool) -> None:
-        if self._handle is not None and self._is_open():
-            # A KeyboardInterrupt can come before or after the call. So the handle stays, and so does the outcome.
-            earlier, self._close_error = self._close_error, _client.Message()
+        if self._is_open():
+            # A KeyboardInterrupt can come before or after the call. So the file stays, and the call can be repeated.
             try:
-                _client.close(self._handle, commit, self._close_error)
-            except OSError as error:
-                if error.errno != EBADF or earlier is None or earlier.value:
-                    self._forget_handle()
-                    raise
-            self._forget_handle()
+                self._file.close(commit)
+            except OSError:
+                self._forget_file()
+                raise
+            self._forget_file()
 
-    def _forget_handle(self) -> None:
-        self._handle = None
+    def _forget_file(self) -> None:
+        self._has_file = False
         _outputs.discard(self)
 
     def commit(self) -> None:
@@ -392,8 +387,7 @@ class _ExitHook:
         traceback = getattr(sys, "last_traceback", None)
         _prepare_exit(traceback is not None and traceback.tb_frame.f_back is None and not hasattr(sys, "ps1"))
         # The interpreter clears only the modules that it finds here.
-        for name in (__name__, _client.__name__):
-            sys.modules.pop(name, None)
+        sys.modules.pop(__name__, None)
 
 
 @cache
@@ -407,7 +401,7 @@ def _wrap_os_exit() -> None:
                 # The status stays 1 if this is interrupted.
                 status = 1
                 _prepare_exit(has_crashed=False)
-                status = _client.finish()
+                status = library().finish()
         finally:
             original(status)
 

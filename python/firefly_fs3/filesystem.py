@@ -17,7 +17,8 @@ from fsspec.core import get_compression
 from fsspec.implementations.local import LocalFileSystem, make_path_posix
 from fsspec.utils import stringify_path
 
-from . import _client, _paths
+from . import _paths
+from ._client import library
 from ._files import CachedReader, Reader
 from ._ranges import per_path, read_ranges
 from ._writer import Codec, Writer
@@ -34,6 +35,13 @@ INCOMPLETE = re.compile(r"\.ff-part-[0-9a-f-]+")
 def _raise_unless_missing(error: OSError) -> None:
     if error.errno not in UNRESOLVABLE:
         raise error
+
+
+def _as_text(path: Any) -> str:
+    text = stringify_path(path)
+    if "\0" in text:
+        raise ValueError(f"invalid path {text!r}: it contains a NUL character")
+    return text
 
 
 def _is_called_from(module: str, depth: int = 1) -> bool:
@@ -76,11 +84,11 @@ class Fs3FileSystem(AbstractFileSystem):
     def _strip_protocol(cls, path: Any) -> Any:
         if isinstance(path, list):
             return [cls._strip_protocol(one) for one in path]
-        names = stringify_path(path).removeprefix("fs3://").split("/")
+        names = _as_text(path).removeprefix("fs3://").split("/")
         return "/" + "/".join(name for name in names if name not in ("", "."))
 
     def _call(self, operation: str, path: str, **arguments: object) -> Any:
-        return _client.call(_client.connection(self.state), operation, path=self._strip_protocol(path), **arguments)
+        return getattr(library().Client(self.state), operation)(self._strip_protocol(path), **arguments)
 
     def info(self, path: str, **kwargs: Any) -> Info:
         info = self._call("stat", path, follow=False)
@@ -91,12 +99,12 @@ class Fs3FileSystem(AbstractFileSystem):
     def ls(self, path: str, detail: bool = True, **kwargs: Any) -> list[Any]:
         path = self._strip_protocol(path)
         try:
-            listed = self._call("list", path)
+            listed = [(os.fsdecode(name), info) for name, info in self._call("list", path)]
         except NotADirectoryError:
             entries = [self.info(path)]
         else:
             entries = [
-                {"name": f"{path.rstrip('/')}/{_client.decode(name)}", **info, "islink": info["type"] == "link"}
+                {"name": f"{path.rstrip('/')}/{name}", **info, "islink": info["type"] == "link"}
                 for name, info in listed
                 if not INCOMPLETE.fullmatch(name)
             ]
@@ -198,21 +206,21 @@ class Fs3FileSystem(AbstractFileSystem):
         if _is_called_from("fsspec.mapping"):
             # A missing key such as `run[1]` must not stand for `run1`.
             for key in [path] if isinstance(path, str) else path:
-                self._call("remove", key, recursive=recursive)
+                self._call("remove", key, recursive=bool(recursive))
             return
         is_limited = recursive and maxdepth is not None
         for one in reversed(_paths.expand(self, path, is_limited, maxdepth, follow=False)):
             if is_limited and self._type(one, follow=False) == "directory":
                 self.rmdir(one)
             else:
-                self._call("remove", one, recursive=recursive)
+                self._call("remove", one, recursive=bool(recursive))
 
     def symlink(self, target: str, path: str) -> None:
         """Creates a symbolic link at `path`. A relative target starts at the link's directory."""
-        self._call("symlink", path, target=stringify_path(target))
+        self._call("symlink", path, target=_as_text(target))
 
     def _read_link(self, path: str) -> str:
-        return _client.decode(self._call("read_link", path))
+        return os.fsdecode(self._call("read_link", path))
 
     def cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
         self.makedirs(self._parent(path2), exist_ok=True)

@@ -15,12 +15,12 @@ import sys
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import fsspec
 import fsspec_differential
 import numpy
 import pytest
-from firefly_fs3 import _client
 from fsspec.tests import abstract
 
 FF = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).resolve().parents[2] / "target")) / "debug" / "ff"
@@ -47,7 +47,7 @@ def python(code, *arguments):
 
 def names(fs, directory):
     """Unlike `ls`, this includes incomplete files."""
-    return sorted(name for name, _ in fs._call("list", directory))
+    return sorted(os.fsdecode(name) for name, _ in fs._call("list", directory))
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -460,17 +460,15 @@ def test_a_programs_own_context_manager_keeps_the_file_that_it_closes(fs, root):
 
 @pytest.mark.parametrize("is_late", [False, True])
 def test_an_interrupted_close_can_be_repeated(fs, root, monkeypatch, is_late):
-    close = _client.close
-
     def interrupted(*arguments):
         monkeypatch.undo()
         if is_late:
-            close(*arguments)
+            file._output._file.close(*arguments)
         raise KeyboardInterrupt
 
     file = fs.open(f"{root}/file", "wb")
     file.write(b"data")
-    monkeypatch.setattr(_client, "close", interrupted)
+    monkeypatch.setattr(file._output, "_file", SimpleNamespace(close=interrupted))
     with pytest.raises(KeyboardInterrupt):
         file.close()
     file.close()
@@ -501,7 +499,7 @@ def test_cat_ranges_equals_slices_and_reports_each_error(fs, root):
                 implementation(*arguments)
 
 
-def test_cat_ranges_is_one_batch_for_parquet_and_references(fs, root, monkeypatch):
+def test_cat_ranges_is_one_batch_for_parquet_and_references(fs, root):
     pyarrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     pytest.importorskip("pandas")
     from fsspec.parquet import open_parquet_file
@@ -514,10 +512,14 @@ def test_cat_ranges_is_one_batch_for_parquet_and_references(fs, root, monkeypatc
     fs.pipe_file(f"{root}/data", DATA)
     references = {str(at): [f"fs3:/{root}/data", at, 10] for at in range(0, len(DATA), 100_000)}
     view = fsspec.filesystem("reference", fo=references, fs={"fs3": fs}, max_gap=0)
-    calls, check = [], _client._check
-    monkeypatch.setattr(_client, "_check", lambda *given, **options: calls.append(check(*given, **options)))
-    assert view.cat(list(references)) == {key: DATA[int(key) :][:10] for key in references}
-    assert len(calls) == 3, "one call each opens, reads and closes"
+    calls = []
+    sys.setprofile(lambda _, event, function: calls.append(function.__qualname__) if event == "c_call" else None)
+    try:
+        contents = view.cat(list(references))
+    finally:
+        sys.setprofile(None)
+    assert contents == {key: DATA[int(key) :][:10] for key in references}
+    assert [name for name in calls if name.startswith(("Client.", "File."))] == ["Client.read_ranges"]
 
 
 def test_a_forgotten_writer_does_not_replace_newer_contents(fs, root):

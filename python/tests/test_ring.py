@@ -34,6 +34,14 @@ def opened(file):
         pytest.skip("the files of this run lie on no mount")
 
 
+def is_in_use(ring):
+    try:
+        ring.wait()
+    except RuntimeError:
+        return True
+    return False
+
+
 def test_reads_land_in_the_shared_memory(content):
     path, right = content
     with path.open("rb") as file, closing(opened(file)) as ring:
@@ -164,9 +172,9 @@ def test_signal_handlers_run_during_an_array_of_reads(content):
             assert ring.read_many(name, numpy.arange(0, 300_000, 1000), 1000, into).sum() == len(right)
             assert into == right
 
-            def interrupt(_, frame):
+            def interrupt(*_):
                 # Only while reads are in flight.
-                if frame.f_code.co_name == "call" and frame.f_locals["function"].__name__ == "ffr_run":
+                if is_in_use(ring):
                     signal.setitimer(signal.ITIMER_REAL, 0)
                     raise ZeroDivisionError
 
@@ -261,17 +269,20 @@ def test_an_offset_out_of_range_is_refused(content, offset):
 def test_a_second_thread_gets_an_error(content):
     path, right = content
     with path.open("rb") as file, closing(opened(file)) as ring, ThreadPoolExecutor(1) as pool:
-        handle = ring.add(file)
+        handle, into, errors = ring.add(file), bytearray(20_000), []
 
-        class Offsets:
-            """`read_many` converts it in the middle of its call."""
+        def use_from_another_thread(*_):
+            if is_in_use(ring):
+                signal.setitimer(signal.ITIMER_REAL, 0)
+                errors.append(pool.submit(ring.read_many, handle, [0], 4).exception())
+                errors.append(pool.submit(ring.read, handle, 0, 0, 4).exception())
 
-            def __array__(self, *_, **__):
-                with pytest.raises(RuntimeError, match="own ring"):
-                    pool.submit(ring.read_many, handle, [0], 4).result()
-                with pytest.raises(RuntimeError, match="own ring"):
-                    pool.submit(ring.read, handle, 0, 0, 4).result()
-                return numpy.array([8])
-
-        assert ring.read_many(handle, Offsets(), 4).tolist() == [4]
-        assert ring.memory[:4].tobytes() == right[8:12]
+        previous = signal.signal(signal.SIGALRM, use_from_another_thread)
+        signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
+        try:
+            assert ring.read_many(handle, numpy.arange(len(into)), 1, into).sum() == len(into)
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            signal.signal(signal.SIGALRM, previous)
+        assert errors and all(isinstance(error, RuntimeError) and "own ring" in str(error) for error in errors)
+        assert into == right[: len(into)]

@@ -1,19 +1,16 @@
 """Bindings to the Rust library (python/native), which copies, writes, commits and reads without the GIL."""
 
 import atexit
-import ctypes
 import os
 import socket
 import weakref
 from collections.abc import Callable, Sequence
-from ctypes import POINTER, Structure, byref, c_char_p, c_int, c_int64, c_size_t, c_uint32, c_uint64, c_void_p
-from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from .._logging import get_logger
-from .._native import TEXT_BYTES, Text, call, functions, table, threads
+from .._native import library, threads
 from .layout import CheckpointError
 
 __all__ = [
@@ -35,61 +32,15 @@ __all__ = [
 _EXIT_TIMEOUT = 30.0
 """Seconds that an exiting process waits for the parts of other ranks."""
 
-
-class _Request(Structure):
-    _fields_ = (
-        ("folder", c_char_p),
-        *((name, c_uint64) for name in ("run", "step", "rank", "ranks", "commits")),
-        ("expired", c_char_p),
-        *((name, c_uint64) for name in ("file", "bytes", "header", "check_at", "checksums_at")),
-        ("pieces", c_void_p),
-        ("count", c_uint64),
-    )
-
-
-class _CopyRequest(Structure):
-    _fields_ = (
-        ("place", c_char_p),
-        *((name, c_uint64) for name in ("file", "bytes", "header", "check_at", "checksums_at")),
-        ("pieces", c_void_p),
-        *((name, c_uint64) for name in ("count", "threads")),
-        ("link", c_void_p),
-        *((name, c_uint64) for name in ("slot", "number")),
-    )
-
-
-_library = functions(
-    ("ffc_copy", None, (c_void_p, c_size_t, c_size_t)),
-    ("ffc_crc32c", c_uint32, (c_void_p, c_size_t)),
-    ("ffc_begin", c_int, (c_char_p, c_uint64, c_uint64, POINTER(c_uint64), Text)),
-    ("ffc_open", c_int, (c_char_p, c_int64, c_void_p, Text)),
-    ("ffc_read", c_int, (c_void_p, c_size_t, c_void_p, c_size_t, c_size_t, c_int, POINTER(c_int64), Text)),
-    ("ffc_save", c_int, (POINTER(_Request), POINTER(c_void_p), Text)),
-    ("ffc_shadow", c_int, (POINTER(_CopyRequest), POINTER(c_void_p), Text)),
-    ("ffc_keep", c_int, (c_int, c_char_p, c_char_p, Text)),
-    ("ffc_link", c_int, (c_char_p, c_char_p, POINTER(c_void_p), Text)),
-    ("ffc_unlink", None, (c_void_p,)),
-    ("ffc_is_over", c_int, (c_void_p,)),
-    ("ffc_wait", c_int, (c_void_p, c_int, Text, Text)),
-    ("ffc_give_up", None, (c_void_p, c_uint64)),
-    ("ffc_free", None, (c_void_p,)),
-    ("ffc_commit", c_int, (c_char_p, *(c_uint64,) * 3, c_char_p, Text, Text)),
-)
-_call = partial(call, CheckpointError)
+_library = library()
+Link: Any = _library.Link
+crc32c: Callable[[bytes], int] = _library.crc32c_of
+crc32c_at: Callable[[int, int], int] = _library.crc32c_at
 
 
 def copy(pieces: Sequence[tuple[int, int, int]]) -> None:
     """Copies memory. Each piece has a source address, a target address and a size."""
-    rows = table(pieces, 3)
-    _library.ffc_copy(rows.ctypes.data, len(rows), threads())
-
-
-def crc32c(content: bytes) -> int:
-    return _library.ffc_crc32c(content, len(content))
-
-
-def crc32c_at(address: int, size: int) -> int:
-    return _library.ffc_crc32c(address, size)
+    _library.copy(pieces, threads())
 
 
 def job_attempt() -> tuple[int, int]:
@@ -99,9 +50,7 @@ def job_attempt() -> tuple[int, int]:
 
 def begin(folder: str) -> int:
     """Registers a new run in the directory, which fences older runs."""
-    run = c_uint64()
-    _call(_library.ffc_begin, os.fsencode(folder), *job_attempt(), byref(run))
-    return run.value
+    return _library.begin(folder, *job_attempt())
 
 
 class Found(NamedTuple):
@@ -116,49 +65,31 @@ class Found(NamedTuple):
 
 def find(folder: str, step: int | None) -> Found | None:
     """The latest checkpoint, or the latest of `step`."""
-    # ctypes would wrap a larger number. -1 has always meant the latest.
+    # -1 has always meant the latest.
     if step is not None and not (hasattr(step, "__index__") and -1 <= int(step) < 1 << 63):
         raise ValueError(f"cannot load from {folder}: `step` must be a non-negative integer or None, got {step!r}")
-    found = np.zeros(3, np.int64)
-    _call(_library.ffc_open, os.fsencode(folder), -1 if step is None else step, found.ctypes.data)
-    run, at, file = map(int, found)
-    if run == 0:
+    found = _library.find(folder, None if step is None or step == -1 else step)
+    if found is None:
         return None
-    return Found(os.path.join(folder, f"step-{at}.{run}"), None if file < 0 else file, run, at)
+    lock, run, at = found
+    return Found(os.path.join(folder, f"step-{at}.{run}"), lock, run, at)
 
 
-def read(pieces: Sequence[tuple[str, int, int, int, int]], cached: bool) -> int | None:
+def read(pieces: Sequence[tuple[str, int, int, int, int | None]], cached: bool) -> int | None:
     """Reads pieces (file, offset, address, size, CRC-32C). Returns the index of the first with a wrong checksum."""
     files: dict[str, int] = {}
-    rows = table([(files.setdefault(file, len(files)), *rest) for file, *rest in pieces], 5)
-    paths, wrong = (c_char_p * len(files))(*map(os.fsencode, files)), c_int64()
-    _call(_library.ffc_read, paths, len(paths), rows.ctypes.data, len(rows), threads(), cached, byref(wrong))
-    return None if wrong.value < 0 else wrong.value
+    rows = [(files.setdefault(file, len(files)), *rest) for file, *rest in pieces]
+    return _library.read(list(files), rows, threads(), bool(cached))
 
 
-def commit(folder: str, run: int, step: int, ranks: int, expired: Sequence[str]) -> str:
-    """Commits the parts of saves without `commits`. Returns a warning, or an empty string."""
-    warning = ctypes.create_string_buffer(TEXT_BYTES)
-    text = Text(ctypes.addressof(warning), TEXT_BYTES)
-    _call(_library.ffc_commit, os.fsencode(folder), run, step, ranks, " ".join(expired).encode(), text)
-    return warning.value.decode(errors="replace")
+def commit(folder: str, run: int, step: int, ranks: int, expired: Sequence[str]) -> str | None:
+    """Commits the parts of saves without `commits`. Returns any warning."""
+    return _library.commit(folder, run, step, ranks, expired)
 
 
 def keep(listener: socket.socket, folder: str, secret: bytes) -> None:
     """Stores the files that arrive at a socket, until the process exits. `secret` has 32 bytes."""
-    _call(_library.ffc_keep, listener.detach(), os.fsencode(folder), secret)
-
-
-class Link:
-    """The connection to the rank that stores the replicas of our files."""
-
-    def __init__(self, address: str, secret: bytes) -> None:
-        self.handle = c_void_p()
-        _call(_library.ffc_link, address.encode(), secret, byref(self.handle))
-
-    def __del__(self) -> None:
-        if self.handle:
-            _library.ffc_unlink(self.handle)
+    _library.keep(listener.detach(), folder, secret)
 
 
 class _Work:
@@ -166,28 +97,18 @@ class _Work:
 
     commits = False
 
-    def __init__(self, function: Callable[..., int], request: Structure, owner: object) -> None:
-        self._owner, self._process = owner, os.getpid()
-        self.warning = ""
-        handle = c_void_p()
-        _call(function, byref(request), byref(handle))
-        self._handle: c_void_p | None = handle
+    def __init__(self, handle: Any, owner: object) -> None:
+        self._handle, self._owner, self._process = handle, owner, os.getpid()
+        self.warning: str | None = None
         _in_flight.add(self)
 
     def wait(self, committed: bool) -> None:
         """Waits until this part is written, or until the checkpoint is `committed`. Raises the save's error."""
-        warning = ctypes.create_string_buffer(TEXT_BYTES)
-        text = Text(ctypes.addressof(warning), TEXT_BYTES)
-        _call(_library.ffc_wait, self._handle, committed and self.commits, text)
-        self.warning = warning.value.decode(errors="replace")
+        self.warning = self._handle.wait(committed and self.commits)
 
     def is_done(self) -> bool:
         """Whether its threads have finished."""
-        return self._handle is None or bool(_library.ffc_is_over(self._handle))
-
-    def give_up(self, seconds: float = 0) -> None:
-        """Abandons the commit if a rank's part is still missing after `seconds`."""
-        _library.ffc_give_up(self._handle, int(seconds * 1000))
+        return self._handle is None or self._handle.is_over()
 
     def complete(self) -> None:
         """Waits for the commit on behalf of a caller that never will, and logs any error."""
@@ -195,7 +116,7 @@ class _Work:
             return
         try:
             self.wait(committed=False)
-            self.give_up(_EXIT_TIMEOUT)
+            self._handle.give_up(_EXIT_TIMEOUT)
             self.wait(committed=True)
         except (CheckpointError, OSError) as error:
             # An in-memory checkpoint is expected to fail when its receiver exits.
@@ -204,13 +125,11 @@ class _Work:
 
     def close(self) -> None:
         """Waits until its threads have finished."""
-        handle, self._handle = self._handle, None
-        if handle is not None and os.getpid() == self._process:  # a forked child has no such threads
-            _library.ffc_free(handle)
+        self._handle = None
 
     def __del__(self) -> None:
-        if getattr(self, "_handle", None) is not None:
-            self.close()
+        # The threads must end before `owner` is freed.
+        self.close()
 
 
 class Save(_Work):
@@ -233,14 +152,9 @@ class Save(_Work):
         file     address, bytes, and bytes of the header
         """
         self.commits = commits
-        rows = table(pieces, 2)
-        at, size, header = file
-        request = _Request(
-            folder=os.fsencode(folder), commits=commits, expired=" ".join(expired).encode(), **place,
-            file=at, bytes=size, header=header, check_at=check_at, checksums_at=checksums_at,
-            pieces=rows.ctypes.data, count=len(rows),
-        )  # fmt: skip
-        super().__init__(_library.ffc_save, request, owner)
+        numbers = [place[name] for name in ("run", "step", "rank", "ranks")]
+        image = (*file, check_at, checksums_at)
+        super().__init__(_library.Work.save(folder, numbers, commits, expired, image, pieces), owner)
 
     def __del__(self) -> None:
         # A program's `Checkpoints` usually goes out of scope before the exit handler runs.
@@ -266,13 +180,8 @@ class MemoryCopy(_Work):
         pieces  rows of address, or 0 if already in the file; offset and size in the file
         to      the replica: its link, its slot and the rank number of the file
         """
-        link, slot, number = to or (None, 0, 0)
-        at, size, header = file
-        request = _CopyRequest(
-            place=os.fsencode(path), file=at, bytes=size, header=header, check_at=check_at, checksums_at=checksums_at,
-            pieces=pieces.ctypes.data, count=len(pieces), threads=threads(), link=link and link.handle, slot=slot, number=number,
-        )  # fmt: skip
-        super().__init__(_library.ffc_shadow, request, (owner, link))
+        image = (*file, check_at, checksums_at)
+        super().__init__(_library.Work.copy(path, image, pieces.tobytes(), threads(), to), owner)
 
 
 _in_flight: weakref.WeakSet[_Work] = weakref.WeakSet()

@@ -35,7 +35,6 @@ _MAX_GROUP_BYTES = 64 << 20
 """The size of the parts that are read together into temporary memory."""
 _MAX_READS_PER_NODE = 2
 """How often the ranks of a node may read the same bytes from storage, instead of once through the page cache."""
-_UNKNOWN_CRC = 1 << 32
 _MAX_LISTED = 5
 """The number of mismatches that an error lists."""
 
@@ -233,10 +232,7 @@ def within(tensor: torch.Tensor, part: Box, whole: Box) -> torch.Tensor:
 
 
 def _read(pieces: list[tuple[str, Place, torch.Tensor]], cached: bool) -> None:
-    rows = [
-        (place.file, place.offset, to.data_ptr(), place.bytes, _UNKNOWN_CRC if place.crc32c is None else place.crc32c)
-        for _, place, to in pieces
-    ]
+    rows = [(place.file, place.offset, to.data_ptr(), place.bytes, place.crc32c) for _, place, to in pieces]
     wrong = native.read(rows, cached)
     if wrong is not None:
         name, place, _ = pieces[wrong]

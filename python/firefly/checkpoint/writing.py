@@ -4,10 +4,10 @@ import operator
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 
 from .._failure import failure
-from .._native import table
 from . import native
 from .device_copy import DeviceCopy
 from .layout import ITEM_BYTES, CheckpointError, Content, Held, Part, Path, Stored, name_of
@@ -78,7 +78,8 @@ class _Sources:
         """The indices of host tensors that must be copied before training continues."""
         self.on_device = [at for at, tensor in enumerate(self.tensors) if not tensor.is_cpu]
         addresses = [tensor.data_ptr() if waits else 0 for tensor, waits in zip(self.tensors, later, strict=True)]
-        self.rows = table([(at, *place) for at, place in zip(addresses, content.places, strict=True)], 3)
+        rows = [(at, *place) for at, place in zip(addresses, content.places, strict=True)]
+        self.rows = np.array(rows, np.uint64).reshape(len(rows), 3)
         """For each tensor: its address (0 if it is copied in another way), its offset in the data, and its size."""
 
 

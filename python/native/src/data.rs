@@ -35,6 +35,10 @@ unsafe impl Send for Memory {}
 unsafe impl Sync for Memory {}
 
 impl Memory {
+    pub(crate) fn new(address: u64, bytes: u64) -> Memory {
+        Memory { at: address as *mut u8, bytes: bytes as usize }
+    }
+
     pub(crate) fn slice(self, from: usize, bytes: usize) -> Memory {
         assert!(from + bytes <= self.bytes);
         // SAFETY: the assertion keeps the range in bounds.

@@ -1,24 +1,27 @@
-//! The C functions behind `fs3://` (python/firefly_fs3). Objects are numbered handles, and metadata calls are JSON.
+//! The classes behind `fs3://` (python/firefly_fs3).
 
-use crate::Text;
-use crate::error::{Error, Kind};
+use crate::binding::{with_bytes, with_memory};
+use crate::data::Memory;
+use crate::error::{Error, Kind, Result};
 use firefly_types::lock;
-use fs3_vfs::{File, FileKind, Metadata, NewFile, ReadRange, Replace, Vfs, copy};
-use futures::StreamExt as _;
+use fs3_vfs::{FileKind, Metadata, NewFile, ReadRange, Replace, Vfs, copy};
+use futures::future::LocalBoxFuture;
+use futures::{FutureExt as _, StreamExt as _, stream};
+use pyo3::exceptions::{PyConnectionError, PyOSError};
+use pyo3::prelude::*;
+use pyo3::types::{PyBytes, PySlice};
 use rustix::io::Errno;
-use serde::Deserialize;
-use serde_json::{Value, json};
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::ffi::{CStr, CString, OsStr, OsString, c_char};
 use std::io::{self, Write as _};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStringExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, Once, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Runtime;
+use tokio::sync::OnceCell;
 
 /// The ranks and loader workers of a node share its cores.
 const MAX_WORKER_THREADS: usize = 4;
@@ -35,46 +38,45 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 struct Process {
     id: u32,
     runtime: OnceLock<io::Result<Runtime>>,
-    objects: Mutex<BTreeMap<u64, Arc<Object>>>,
+    /// The connection for each state directory. All threads share it, and so its caches.
+    connections: Mutex<BTreeMap<Option<PathBuf>, Arc<OnceCell<Vfs>>>>,
+    /// The process owns its open files, so that it can complete them at exit, and a child never closes them.
+    files: Mutex<BTreeMap<u64, Arc<OpenFile>>>,
     /// A file was lost where no exception could tell the program, so the exit status must.
     has_lost_data: AtomicBool,
 }
 
 static PROCESS: AtomicPtr<Process> = AtomicPtr::new(std::ptr::null_mut());
 
-/// A child continues the count, so an inherited handle is never valid in it.
-static NEXT_HANDLE: AtomicU64 = AtomicU64::new(1);
+/// A child continues the count, so an inherited `File` is never valid in it.
+static NEXT_KEY: AtomicU64 = AtomicU64::new(1);
 
 thread_local! {
     /// The process in which this thread's random generator was seeded.
     static SEEDED_IN: Cell<u32> = const { Cell::new(0) };
 }
 
-enum Object {
-    Connection(Vfs),
-    Reader(File),
-    /// The files of one batch of reads.
-    Readers(Vfs, Vec<File>),
-    Appender(File),
-    NewFile(NewFile),
+fn failure(errno: Errno, text: impl ToString) -> Error {
+    Error { kind: Kind::System(errno.raw_os_error()), text: text.to_string() }
 }
 
-struct Failure(Error);
-
-type Result<T> = std::result::Result<T, Failure>;
-
-fn failure(errno: Errno, text: impl ToString) -> Failure {
-    Failure(Error { kind: Kind::System(errno.raw_os_error()), text: text.to_string() })
-}
-
-impl From<fs3_vfs::Error> for Failure {
+impl From<fs3_vfs::Error> for Error {
     fn from(error: fs3_vfs::Error) -> Self {
         failure(Errno::from_raw_os_error(error.errno()), error)
     }
 }
 
-fn bad_handle() -> Failure {
-    failure(Errno::BADF, "the fs3 file is closed or belongs to another process; open it again")
+/// It creates the exception at once, because PyO3 cannot complete a lazy one during interpreter shutdown.
+fn exception(py: Python<'_>, error: Error) -> PyErr {
+    let Kind::System(errno) = error.kind else { return error.into() };
+    let class = if error.is(Errno::NOTCONN) {
+        py.get_type::<PyConnectionError>()
+    } else {
+        py.get_type::<PyOSError>()
+    };
+    class
+        .call1((errno, firefly_context::limits::explain(error.text)))
+        .map_or_else(|other| other, PyErr::from_value)
 }
 
 impl Process {
@@ -92,7 +94,7 @@ impl Process {
         }
     }
 
-    fn block_on(&self, operation: impl Future<Output = Result<()>>) -> Result<()> {
+    fn block_on<T>(&self, operation: LocalBoxFuture<'_, Result<T>>) -> Result<T> {
         // Otherwise forked siblings would choose the same temporary names and nonces.
         if SEEDED_IN.replace(self.id) != self.id {
             rand::rng().reseed().map_err(|error| failure(Errno::IO, error))?;
@@ -101,359 +103,349 @@ impl Process {
             let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_WORKER_THREADS);
             firefly_net::runtime_with(threads)
         });
-        let runtime = runtime.as_ref();
-        runtime
-            .map_err(|error| failure(Errno::IO, format!("cannot start fs3's threads: {error}")))?
-            .block_on(operation)
+        let runtime = runtime
+            .as_ref()
+            .map_err(|error| failure(Errno::IO, format!("cannot start fs3's threads: {error}")))?;
+        catch_unwind(AssertUnwindSafe(|| runtime.block_on(operation)))
+            .unwrap_or_else(|_| Err(failure(Errno::IO, "the fs3 client panicked; see standard error")))
     }
 
-    fn add(&self, object: Object) -> u64 {
-        let handle = NEXT_HANDLE.fetch_add(1, Ordering::Relaxed);
-        lock(&self.objects).insert(handle, Arc::new(object));
-        handle
-    }
-
-    fn get(&self, handle: u64) -> Result<Arc<Object>> {
-        lock(&self.objects).get(&handle).cloned().ok_or_else(bad_handle)
-    }
-}
-
-impl Object {
-    async fn close(&self, commit: bool) -> Result<()> {
-        match self {
-            Self::Connection(fs) => tokio::time::timeout(SHUTDOWN_TIMEOUT, fs.shutdown())
-                .await
-                .map_err(|_| failure(Errno::NOTCONN, "cannot disconnect from fs3: it is not responding"))??,
-            Self::Reader(file) | Self::Appender(file) => file.close().await?,
-            Self::Readers(_, files) => {
-                let closes = futures::stream::iter(files).map(File::close).buffered(MAX_OPENS_IN_FLIGHT);
-                closes.collect::<Vec<_>>().await.into_iter().collect::<fs3_vfs::Result<()>>()?;
+    /// Completes the files that are still open, and disconnects. Returns whether data was lost.
+    fn finish(&self) -> bool {
+        let files = std::mem::take(&mut *lock(&self.files));
+        for file in files.values().filter(|file| !matches!(***file, OpenFile::Reader(_))) {
+            if let Err(error) = self.block_on(file.close(true).boxed_local()) {
+                self.has_lost_data.store(true, Ordering::Release);
+                // Unlike `eprintln`, this cannot panic.
+                let _ =
+                    writeln!(io::stderr(), "fs3://: a file that was open at exit is lost: {}", error.text);
             }
-            Self::NewFile(file) if commit => file.commit().await?,
-            Self::NewFile(file) => file.discard().await?,
         }
-        Ok(())
-    }
-
-    fn file(&self) -> Result<&File> {
-        match self {
-            Self::Reader(file) | Self::Appender(file) => Ok(file),
-            Self::NewFile(file) => Ok(file),
-            Self::Connection(_) | Self::Readers(..) => Err(bad_handle()),
+        let connections = lock(&self.connections).clone();
+        for fs in connections.values().filter_map(|connection| connection.get()) {
+            // This only returns the leases early. Closed files are durable already.
+            let shutdown = async { Ok(tokio::time::timeout(SHUTDOWN_TIMEOUT, fs.shutdown()).await) };
+            let _ = self.block_on(shutdown.boxed_local());
         }
+        self.has_lost_data.load(Ordering::Acquire)
     }
 }
 
-/// A path with one character for each byte, because JSON has no byte strings.
-#[derive(Deserialize)]
-#[serde(from = "String")]
-struct BytePath(PathBuf);
-
-impl From<String> for BytePath {
-    fn from(text: String) -> Self {
-        Self(OsString::from_vec(text.chars().map(|byte| byte as u8).collect()).into())
-    }
-}
-
-impl AsRef<Path> for BytePath {
-    fn as_ref(&self) -> &Path {
-        &self.0
-    }
-}
-
-fn encode(name: &OsStr) -> String {
-    name.as_bytes().iter().copied().map(char::from).collect()
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Request {
-    Connect { state: Option<BytePath> },
-    Stat { path: BytePath, follow: bool },
-    List { path: BytePath },
-    Mkdir { path: BytePath, parents: bool, mode: u32 },
-    Rmdir { path: BytePath },
-    Remove { path: BytePath, recursive: bool },
-    Rename { path: BytePath, to: BytePath },
-    ReadLink { path: BytePath },
-    Symlink { path: BytePath, target: BytePath },
-    Copy { path: BytePath, to: BytePath, mode: u32 },
-    Chmod { path: BytePath, mode: u32 },
-    Touch { path: BytePath },
-    Open { path: BytePath, write: bool },
-    OpenMany { paths: Vec<BytePath> },
-    Create { path: BytePath, replace: bool, mode: u32 },
-    StatFile {},
-    Sync {},
-    Close { commit: bool },
-    NoteLoss {},
-}
-
-fn describe(metadata: &Metadata) -> Value {
-    let kind = match metadata.kind {
-        FileKind::File => "file",
-        FileKind::Directory => "directory",
-        FileKind::Symlink => "link",
-        FileKind::Other => "other",
-    };
-    let Metadata { inode, size, mode, uid, gid, mtime_ns, .. } = metadata;
-    let mtime = *mtime_ns as f64 / 1e9;
-    json!({ "type": kind, "size": size, "mtime": mtime, "mode": mode, "uid": uid, "gid": gid, "ino": inode })
-}
-
-fn describe_error(error: &fs3_vfs::Error) -> Value {
-    json!({ "errno": error.errno(), "message": error.to_string() })
-}
-
-/// Opens files for reading. Returns one handle for all, and for each path its error, or its index and its size.
-async fn open_many(process: &Process, fs: &Vfs, paths: Vec<BytePath>) -> Value {
-    let open = async |path| -> fs3_vfs::Result<_> {
-        let file = fs.open(path).await?;
-        Ok((file.metadata().await?.size, file))
-    };
-    let opened: Vec<_> = futures::stream::iter(paths).map(open).buffered(MAX_OPENS_IN_FLIGHT).collect().await;
-    let (mut files, mut results) = (Vec::new(), Vec::new());
-    for result in opened {
-        match result {
-            Ok((size, file)) => {
-                results.push(json!([files.len(), size]));
-                files.push(file);
-            }
-            Err(error) => results.push(describe_error(&error)),
-        }
-    }
-    json!([process.add(Object::Readers(fs.clone(), files)), results])
-}
-
-async fn execute(process: &Process, handle: u64, request: Request) -> Result<Value> {
-    if let Request::Connect { state } = &request {
-        let fs = Vfs::connect(state.as_ref().map(AsRef::as_ref), "python fsspec").await?;
-        return Ok(process.add(Object::Connection(fs)).into());
-    }
-    if let Request::NoteLoss {} = request {
-        process.has_lost_data.store(true, Ordering::Release);
-        return Ok(Value::Null);
-    }
-    let object = process.get(handle)?;
-    match (request, &*object) {
-        (Request::Close { commit }, object) => {
-            lock(&process.objects).remove(&handle);
-            object.close(commit).await?;
-        }
-        (Request::StatFile {}, object) => return Ok(describe(&object.file()?.metadata().await?)),
-        (Request::Sync {}, object) => object.file()?.sync().await?,
-        (request, Object::Connection(fs)) => return execute_on_path(process, fs, request).await,
-        _ => return Err(bad_handle()),
-    }
-    Ok(Value::Null)
-}
-
-async fn execute_on_path(process: &Process, fs: &Vfs, request: Request) -> Result<Value> {
-    // The process may have changed its user or its umask since it connected.
-    let creates = matches!(
-        request,
-        Request::Open { write: true, .. }
-            | Request::Create { .. }
-            | Request::Mkdir { .. }
-            | Request::Copy { .. }
-    );
-    let fs = &fs.for_process(creates)?;
-    match request {
-        Request::Stat { path, follow: true } => return Ok(describe(&fs.metadata(path).await?)),
-        Request::Stat { path, follow: false } => return Ok(describe(&fs.symlink_metadata(path).await?)),
-        Request::List { path } => {
-            let entries = fs.read_dir(path).await?;
-            return Ok(entries
-                .iter()
-                .map(|entry| json!([encode(&entry.name), describe(&entry.metadata)]))
-                .collect());
-        }
-        Request::Open { path, write } => {
-            let file = if write { fs.open_for_appending(path).await? } else { fs.open(path).await? };
-            let info = describe(&file.metadata().await?);
-            let object = if write { Object::Appender(file) } else { Object::Reader(file) };
-            return Ok(json!([process.add(object), info]));
-        }
-        Request::OpenMany { paths } => return Ok(open_many(process, fs, paths).await),
-        Request::Create { path, replace, mode } => {
-            let file = match replace {
-                true => fs.overwrite_with_mode(path, mode).await?,
-                false => fs.create(path, Replace::No).await?,
-            };
-            return Ok(process.add(Object::NewFile(file)).into());
-        }
-        Request::Mkdir { path, parents: true, mode } => fs.create_dir_all(path, mode).await?,
-        Request::Mkdir { path, parents: false, mode } => fs.create_dir(path, mode).await?,
-        Request::Rmdir { path } => fs.remove_dir(path).await?,
-        Request::Remove { path, recursive } => drop(fs.remove(path, recursive).await?),
-        Request::Rename { path, to } => copy::rename_or_copy(fs, &path.0, &to.0).await?,
-        Request::ReadLink { path } => return Ok(encode(fs.read_link(path).await?.as_os_str()).into()),
-        Request::Symlink { path, target } => fs.symlink(target, path).await?,
-        Request::Copy { path, to, mode } => {
-            let source = fs.open(path).await?;
-            fs.overwrite_with_mode(to, mode).await?.commit_copy_of(source).await?;
-        }
-        Request::Chmod { path, mode } => fs.set_mode(path, mode).await?,
-        Request::Touch { path } => fs.touch(path).await?,
-        _ => return Err(bad_handle()),
-    }
-    Ok(Value::Null)
-}
-
-/// Runs an operation, and returns 0 or an errno.
-///
-/// # Safety
-/// As `Text::set`.
-unsafe fn run(error: Text, operation: impl AsyncFnOnce(&Process) -> Result<()>) -> i32 {
+/// Runs an operation without the GIL.
+fn run<T: Send>(py: Python<'_>, operation: impl AsyncFnOnce(&Process) -> Result<T> + Send) -> PyResult<T> {
     let process = Process::current();
-    let result = catch_unwind(AssertUnwindSafe(|| process.block_on(Box::pin(operation(process)))));
-    let result =
-        result.unwrap_or_else(|_| Err(failure(Errno::IO, "the fs3 client panicked; see standard error")));
-    // SAFETY: the caller's promise.
-    unsafe { crate::return_code(result.map_err(|Failure(error)| error), error, |()| 0) }
+    py.detach(|| process.block_on(operation(process).boxed_local())).map_err(|error| exception(py, error))
 }
 
-/// Completes the files that are still open, and disconnects. Returns 1 if data was lost, and otherwise 0.
-#[unsafe(no_mangle)]
-extern "C" fn ffc_fs3_finish() -> i32 {
-    let process = Process::current();
-    let objects = std::mem::take(&mut *lock(&process.objects));
-    for file in
-        objects.values().filter(|object| matches!(***object, Object::Appender(_) | Object::NewFile(_)))
-    {
-        if let Err(Failure(error)) = process.block_on(file.close(true)) {
-            process.has_lost_data.store(true, Ordering::Release);
-            // Unlike `eprintln`, this cannot panic.
-            let _ = writeln!(io::stderr(), "fs3://: a file that was open at exit is lost: {}", error.text);
-        }
-    }
-    for connection in objects.values().filter(|object| matches!(***object, Object::Connection(_))) {
-        // This only returns the leases early. Closed files are durable already.
-        let _ = process.block_on(connection.close(true));
-    }
-    process.has_lost_data.load(Ordering::Acquire).into()
+/// Does what the interpreter's exit does, for `os._exit`. Returns the exit status.
+#[pyfunction]
+pub(crate) fn finish(py: Python<'_>) -> i32 {
+    py.detach(|| Process::current().finish().into())
 }
 
 /// The interpreter's last exit function. Until it runs, a finaliser may still write.
-#[unsafe(no_mangle)]
-extern "C" fn ffc_fs3_exit() {
-    if ffc_fs3_finish() != 0 {
+extern "C" fn at_exit() {
+    if Process::current().finish() {
         std::process::exit(1);
     }
 }
 
-/// Executes a JSON request on an object, and stores the JSON reply. Free it with `ffc_fs3_free`.
-///
-/// # Safety
-/// `request` is a C string, `reply` is valid for writing, and `error` is as in `Text::set`.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn ffc_fs3_call(
-    handle: u64,
-    request: *const c_char,
-    reply: *mut *mut c_char,
-    error: Text,
-) -> i32 {
-    // SAFETY: the caller's promise.
-    let (request, reply) = unsafe { (CStr::from_ptr(request), &mut *reply) };
-    let call = async |process: &Process| {
-        let request =
-            serde_json::from_slice(request.to_bytes()).map_err(|error| failure(Errno::INVAL, error))?;
-        let text = execute(process, handle, request).await?.to_string();
-        *reply = CString::new(text).expect("JSON escapes NUL").into_raw();
-        Ok(())
-    };
-    // SAFETY: the caller's promise.
-    unsafe { run(error, call) }
+/// The dictionary of fsspec's `info`.
+#[derive(IntoPyObject)]
+struct Details {
+    #[pyo3(item("type"))]
+    kind: &'static str,
+    size: u64,
+    mtime: f64,
+    mode: u32,
+    uid: u32,
+    gid: u32,
+    ino: u64,
 }
 
-/// # Safety
-/// `reply` comes from `ffc_fs3_call`, and is not used afterwards.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn ffc_fs3_free(reply: *mut c_char) {
-    // SAFETY: the caller's promise.
-    drop(unsafe { CString::from_raw(reply) });
+impl From<Metadata> for Details {
+    fn from(Metadata { kind, inode, size, mode, uid, gid, mtime_ns, .. }: Metadata) -> Self {
+        let kind = match kind {
+            FileKind::File => "file",
+            FileKind::Directory => "directory",
+            FileKind::Symlink => "link",
+            FileKind::Other => "other",
+        };
+        Self { kind, size, mtime: mtime_ns as f64 / 1e9, mode, uid, gid, ino: inode }
+    }
 }
 
-/// Reads up to `*bytes` bytes, and stores their number there.
-///
-/// # Safety
-/// `to` is not null and is valid for writing `*bytes` bytes. `error` is as in `Text::set`.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn ffc_fs3_read(
-    handle: u64,
-    offset: u64,
-    to: *mut u8,
-    bytes: *mut usize,
-    error: Text,
-) -> i32 {
-    // SAFETY: the caller's promise.
-    let (buffer, bytes) = unsafe { (std::slice::from_raw_parts_mut(to, *bytes), &mut *bytes) };
-    let read = async |process: &Process| {
-        *bytes = process.get(handle)?.file()?.read_into(offset, buffer).await?;
-        Ok(())
-    };
-    // SAFETY: the caller's promise.
-    unsafe { run(error, read) }
+/// The cluster of a state directory. Each process connects at its first call.
+#[pyclass(frozen)]
+pub(crate) struct Client(Option<PathBuf>);
+
+impl Client {
+    /// Runs an operation with the current user of the process, and with its current umask if it `creates` files.
+    fn run<T: Send>(
+        &self,
+        py: Python<'_>,
+        creates: bool,
+        operation: impl AsyncFnOnce(&Vfs) -> fs3_vfs::Result<T> + Send,
+    ) -> PyResult<T> {
+        run(py, async |process| Ok(operation(&self.connect(process).await?.for_process(creates)?).await?))
+    }
+
+    fn connect<'a>(&'a self, process: &Process) -> LocalBoxFuture<'a, Result<Vfs>> {
+        let connection = lock(&process.connections).entry(self.0.clone()).or_default().clone();
+        let connect = async || Vfs::connect(self.0.as_deref(), "python fsspec").await;
+        Box::pin(async move { Ok(connection.get_or_try_init(connect).await?.clone()) })
+    }
 }
 
-/// Reads `count` ranges of the files of an `OpenMany` request. Each has the file's index, an offset and a size, and a
-/// buffer. The JSON reply has the byte count or the error of each. Free it with `ffc_fs3_free`.
-///
-/// # Safety
-/// `ranges` and `buffers` have `count` items. Each buffer is valid for writing its range, and none is null or overlaps
-/// another. The rest is as in `ffc_fs3_call`.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn ffc_fs3_read_ranges(
-    handle: u64,
-    ranges: *const [u64; 3],
-    buffers: *const *mut u8,
-    count: usize,
-    reply: *mut *mut c_char,
-    error: Text,
-) -> i32 {
-    // SAFETY: the caller's promise.
-    let (ranges, reply) = unsafe { (crate::rows(ranges, count), &mut *reply) };
-    let read = async |process: &Process| {
-        let object = process.get(handle)?;
-        let Object::Readers(fs, files) = &*object else { return Err(bad_handle()) };
-        let ranges = ranges.iter().enumerate().map(|(index, &[file, offset, bytes])| ReadRange {
-            file: &files[file as usize],
-            offset,
-            // SAFETY: the caller's promise.
-            buffer: unsafe { std::slice::from_raw_parts_mut(*buffers.add(index), bytes as usize) },
+#[pymethods]
+impl Client {
+    #[new]
+    fn new(state: Option<PathBuf>) -> Self {
+        static AT_EXIT: Once = Once::new();
+        // SAFETY: this thread has the GIL, and the function does not use the interpreter.
+        AT_EXIT.call_once(|| _ = unsafe { pyo3::ffi::Py_AtExit(Some(at_exit)) });
+        Self(state)
+    }
+
+    /// Makes the process exit with status 1.
+    fn note_loss(&self) {
+        Process::current().has_lost_data.store(true, Ordering::Release);
+    }
+
+    fn stat(&self, py: Python<'_>, path: PathBuf, follow: bool) -> PyResult<Details> {
+        let stat =
+            async |fs: &Vfs| if follow { fs.metadata(path).await } else { fs.symlink_metadata(path).await };
+        self.run(py, false, stat).map(Details::from)
+    }
+
+    /// Names are returned as bytes, because PyO3 would ignore a file system encoding other than UTF-8.
+    fn list(&self, py: Python<'_>, path: PathBuf) -> PyResult<Vec<(Vec<u8>, Details)>> {
+        let entries = self.run(py, false, async |fs| fs.read_dir(path).await)?;
+        Ok(entries.into_iter().map(|entry| (entry.name.into_vec(), entry.metadata.into())).collect())
+    }
+
+    fn read_link(&self, py: Python<'_>, path: PathBuf) -> PyResult<Vec<u8>> {
+        Ok(self.run(py, false, async |fs| fs.read_link(path).await)?.into_os_string().into_vec())
+    }
+
+    fn mkdir(&self, py: Python<'_>, path: PathBuf, parents: bool, mode: u32) -> PyResult<()> {
+        self.run(py, true, async |fs| {
+            if parents { fs.create_dir_all(path, mode).await } else { fs.create_dir(path, mode).await }
+        })
+    }
+
+    fn rmdir(&self, py: Python<'_>, path: PathBuf) -> PyResult<()> {
+        self.run(py, false, async |fs| fs.remove_dir(path).await)
+    }
+
+    fn remove(&self, py: Python<'_>, path: PathBuf, recursive: bool) -> PyResult<u64> {
+        self.run(py, false, async |fs| fs.remove(path, recursive).await)
+    }
+
+    fn rename(&self, py: Python<'_>, path: PathBuf, to: PathBuf) -> PyResult<()> {
+        self.run(py, false, async |fs| copy::rename_or_copy(fs, &path, &to).await)
+    }
+
+    fn symlink(&self, py: Python<'_>, path: PathBuf, target: PathBuf) -> PyResult<()> {
+        self.run(py, false, async |fs| fs.symlink(target, path).await)
+    }
+
+    fn copy(&self, py: Python<'_>, path: PathBuf, to: PathBuf, mode: u32) -> PyResult<()> {
+        self.run(py, true, async |fs| {
+            let source = fs.open(path).await?;
+            fs.overwrite_with_mode(to, mode).await?.commit_copy_of(source).await
+        })
+    }
+
+    fn chmod(&self, py: Python<'_>, path: PathBuf, mode: u32) -> PyResult<()> {
+        self.run(py, false, async |fs| fs.set_mode(path, mode).await)
+    }
+
+    fn touch(&self, py: Python<'_>, path: PathBuf) -> PyResult<()> {
+        self.run(py, false, async |fs| fs.touch(path).await)
+    }
+
+    fn open(&self, py: Python<'_>, path: PathBuf) -> PyResult<(File, Details)> {
+        self.run(py, false, async |fs| {
+            let file = fs.open(path).await?;
+            let details = file.metadata().await?.into();
+            Ok((File::new(OpenFile::Reader(file), 0), details))
+        })
+    }
+
+    fn append(&self, py: Python<'_>, path: PathBuf) -> PyResult<File> {
+        self.run(py, true, async |fs| {
+            let file = fs.open_for_appending(path).await?;
+            let size = file.metadata().await?.size;
+            Ok(File::new(OpenFile::Appender(file), size))
+        })
+    }
+
+    fn create(&self, py: Python<'_>, path: PathBuf, replace: bool, mode: u32) -> PyResult<File> {
+        self.run(py, true, async |fs| {
+            let file = if replace {
+                fs.overwrite_with_mode(path, mode).await
+            } else {
+                fs.create(path, Replace::No).await
+            };
+            Ok(File::new(OpenFile::New(file?), 0))
+        })
+    }
+
+    /// Reads slices of files as one batch. Each has its file's index. Returns the content or the exception of each.
+    fn read_ranges<'py>(
+        &self,
+        py: Python<'py>,
+        paths: Vec<PathBuf>,
+        slices: Vec<(usize, Bound<'py, PySlice>)>,
+    ) -> PyResult<Vec<Py<PyAny>>> {
+        let (fs, files) = self.run(py, false, async |fs| {
+            let open = async |path| -> Result<_> {
+                let file = fs.open(path).await?;
+                Ok((file.metadata().await?.size, file))
+            };
+            Ok((
+                fs.clone(),
+                stream::iter(paths).map(open).buffered(MAX_OPENS_IN_FLIGHT).collect::<Vec<_>>().await,
+            ))
+        })?;
+        let mut ranges = Vec::new();
+        let allocate = |(index, slice): &(usize, Bound<'py, PySlice>)| {
+            let (size, file) = files[*index].as_ref().map_err(|error| exception(py, error.clone()))?;
+            let slice = slice.indices(*size as isize)?;
+            let (content, memory) = uninitialised_bytes(py, slice.slicelength)?;
+            // SAFETY: `contents` keeps the new object alive, and nothing else sees it before the reads have ended.
+            let buffer = unsafe { memory.bytes_mut() };
+            ranges.push(ReadRange { file, offset: slice.start as u64, buffer });
+            Ok(content)
+        };
+        let contents: Vec<PyResult<_>> = slices.iter().map(allocate).collect();
+        let mut counts = run(py, async |_| Ok(fs.read_ranges(&mut ranges).await))?.into_iter();
+        run(py, async |_| {
+            let closes = stream::iter(files.into_iter().flatten()).map(async |(_, file)| file.close().await);
+            let closed: Vec<_> = closes.buffered(MAX_OPENS_IN_FLIGHT).collect().await;
+            Ok(closed.into_iter().collect::<fs3_vfs::Result<()>>()?)
+        })?;
+        let results = contents.into_iter().map(|content| {
+            let content = content?;
+            let count = counts
+                .next()
+                .expect("each range has a result")
+                .map_err(|error| exception(py, error.into()))?;
+            let is_short = count < content.as_bytes().len();
+            Ok(if is_short { PyBytes::new(py, &content.as_bytes()[..count]) } else { content }
+                .into_any()
+                .unbind())
         });
-        let results = fs.read_ranges(&mut ranges.collect::<Vec<_>>()).await;
-        let results = results.iter().map(|result| result.as_ref().map_or_else(describe_error, |&n| n.into()));
-        *reply = CString::new(results.collect::<Value>().to_string()).expect("JSON escapes NUL").into_raw();
-        Ok(())
-    };
-    // SAFETY: the caller's promise.
-    unsafe { run(error, read) }
+        Ok(results
+            .map(|result: PyResult<_>| result.unwrap_or_else(|error| error.into_value(py).into_any()))
+            .collect())
+    }
 }
 
-/// Writes at `*position`, or appends, and advances `*position`. The caller could be interrupted before it does that.
-///
-/// # Safety
-/// `from` is not null and is valid for reading `bytes` bytes. `position` is valid for writing. `error` is as in
-/// `Text::set`.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn ffc_fs3_write(
-    handle: u64,
-    position: *mut u64,
-    from: *const u8,
-    bytes: usize,
-    error: Text,
-) -> i32 {
-    // SAFETY: the caller's promise.
-    let (data, position) = unsafe { (std::slice::from_raw_parts(from, bytes), &mut *position) };
-    let write = async |process: &Process| {
-        match &*process.get(handle)? {
-            Object::Appender(file) => file.append(data).await?,
-            object => object.file()?.write_at(*position, data).await?,
+/// A `bytes` object for reads to fill in place.
+fn uninitialised_bytes(py: Python<'_>, size: usize) -> PyResult<(Bound<'_, PyBytes>, Memory)> {
+    // SAFETY: this thread has the GIL. The first call returns a new `bytes` object, or null with an exception.
+    unsafe {
+        let object = pyo3::ffi::PyBytes_FromStringAndSize(std::ptr::null(), size as isize);
+        let content = Bound::from_owned_ptr_or_err(py, object)?.cast_into_unchecked();
+        Ok((content, Memory { at: pyo3::ffi::PyBytes_AsString(object).cast(), bytes: size }))
+    }
+}
+
+enum OpenFile {
+    Reader(fs3_vfs::File),
+    Appender(fs3_vfs::File),
+    New(NewFile),
+}
+
+impl OpenFile {
+    fn file(&self) -> &fs3_vfs::File {
+        match self {
+            Self::Reader(file) | Self::Appender(file) => file,
+            Self::New(file) => file,
         }
-        *position += bytes as u64;
-        Ok(())
-    };
-    // SAFETY: the caller's promise.
-    unsafe { run(error, write) }
+    }
+
+    async fn close(&self, commit: bool) -> Result<()> {
+        Ok(match self {
+            Self::New(file) if commit => file.commit().await,
+            Self::New(file) => file.discard().await,
+            _ => self.file().close().await,
+        }?)
+    }
+}
+
+/// An open file. A KeyboardInterrupt can follow any call, so the position and the outcome of `close` are kept here.
+#[pyclass(frozen)]
+pub(crate) struct File {
+    key: u64,
+    position: AtomicU64,
+    closed: OnceCell<Result<()>>,
+}
+
+impl File {
+    fn new(file: OpenFile, position: u64) -> Self {
+        let key = NEXT_KEY.fetch_add(1, Ordering::Relaxed);
+        lock(&Process::current().files).insert(key, Arc::new(file));
+        Self { key, position: position.into(), closed: OnceCell::new() }
+    }
+
+    fn get(&self, process: &Process) -> Result<Arc<OpenFile>> {
+        let closed =
+            || failure(Errno::BADF, "the fs3 file is closed or belongs to another process; open it again");
+        lock(&process.files).get(&self.key).cloned().ok_or_else(closed)
+    }
+}
+
+#[pymethods]
+impl File {
+    fn size(&self, py: Python<'_>) -> PyResult<u64> {
+        run(py, async |process| Ok(self.get(process)?.file().metadata().await?.size))
+    }
+
+    /// Fills a buffer, and returns the number of bytes. It is smaller only at the end of the file.
+    fn read(&self, py: Python<'_>, offset: u64, into: &Bound<'_, PyAny>) -> PyResult<usize> {
+        with_memory(into, true, |memory| {
+            // SAFETY: the memory is lent to this call.
+            let buffer = unsafe { memory.bytes_mut() };
+            run(py, async |process| Ok(self.get(process)?.file().read_into(offset, buffer).await?))
+        })
+    }
+
+    /// Writes all of `data`, and returns its size. The caller excludes other writers.
+    fn write(&self, py: Python<'_>, data: &Bound<'_, PyAny>) -> PyResult<usize> {
+        with_bytes(data, |data| {
+            run(py, async |process| {
+                match &*self.get(process)? {
+                    _ if data.is_empty() => {}
+                    OpenFile::Appender(file) => file.append(data).await?,
+                    other => other.file().write_at(self.tell(), data).await?,
+                }
+                self.position.fetch_add(data.len() as u64, Ordering::Relaxed);
+                Ok(data.len())
+            })
+        })
+    }
+
+    /// The position of the next write.
+    fn tell(&self) -> u64 {
+        self.position.load(Ordering::Relaxed)
+    }
+
+    fn sync(&self, py: Python<'_>) -> PyResult<()> {
+        run(py, async |process| Ok(self.get(process)?.file().sync().await?))
+    }
+
+    /// A new file gets its name with `commit`, and is otherwise discarded. Further calls repeat the outcome.
+    fn close(&self, py: Python<'_>, commit: bool) -> PyResult<()> {
+        run(py, async |process| {
+            let close = async || {
+                let file = self.get(process)?;
+                lock(&process.files).remove(&self.key);
+                file.close(commit).await
+            };
+            self.closed.get_or_init(close).await.clone()
+        })
+    }
 }

@@ -34,7 +34,7 @@ const BULK: u8 = 0x28;
 
 /// A connection to the rank that stores our replicas.
 #[derive(Clone)]
-pub struct Link(Arc<Mutex<Stream>>);
+pub(crate) struct Link(Arc<Mutex<Stream>>);
 
 impl Link {
     pub(crate) fn open(address: &str, secret: &Secret) -> io::Result<Link> {

@@ -1,5 +1,4 @@
-//! The C interface to the packed samples of `firefly.data`: many samples per file, each with a
-//! checksum. It follows the conventions in `lib.rs`.
+//! The packed samples of `firefly.data`: many samples per file, each with a checksum.
 
 mod batch;
 mod format;
@@ -10,149 +9,99 @@ mod reading;
 mod ring;
 mod writing;
 
-use std::ffi::c_char;
+use std::path::PathBuf;
 
-pub use batch::Batch;
-pub use reading::Records;
-pub use writing::Writer;
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
 
-use crate::data::Memory;
-use crate::{Text, path, return_code, rows};
+use crate::binding::{ArrayInterface, Detached, interruptible, rows, with_bytes};
+use crate::error::Result;
 
-/// Opens a file or a directory. A data set larger than `cached` bytes bypasses the page cache.
-/// `about` receives the sample count and the data set's fingerprint.
-///
-/// # Safety
-/// `file` is a NUL-terminated string; the other pointers are valid.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ffd_open(
-    file: *const c_char,
-    cached: u64,
-    records: *mut *mut Records,
-    about: *mut [u64; 2],
-    error: Text,
-) -> i32 {
-    // SAFETY: the caller's promise.
-    unsafe {
-        return_code(Records::open(&path(file), cached), error, |opened| {
-            *about = [opened.samples(), opened.identity().into()];
-            *records = Box::into_raw(Box::new(opened));
-            0
-        })
+/// An open data set.
+#[pyclass(frozen)]
+pub(crate) struct Records(Detached<reading::Records>);
+
+#[pymethods]
+impl Records {
+    /// Opens a file or a directory. A data set larger than `cached` bytes bypasses the page cache.
+    #[new]
+    fn new(py: Python<'_>, path: PathBuf, cached: u64) -> Result<Self> {
+        Ok(Self(py.detach(|| reading::Records::open(&path, cached))?.into()))
+    }
+
+    /// The number of samples, and the data set's fingerprint.
+    fn describe(&self) -> (u64, u32) {
+        (self.0.samples(), self.0.identity())
+    }
+
+    /// Starts to read samples, which must exist. `prefetch` says that the caller does other work before it waits.
+    fn start(&self, py: Python<'_>, samples: &[u8], prefetch: bool) -> Result<Batch> {
+        let samples: Vec<u64> = rows(samples).map(|[index]| index).collect();
+        let batch = py.detach(|| batch::Batch::start(&self.0, &samples, prefetch))?.into();
+        Ok(Batch { batch, process: std::process::id() })
+    }
+
+    /// Reads everything and compares all checksums.
+    fn check(&self, py: Python<'_>, threads: usize) -> Result<()> {
+        py.detach(|| self.0.check(threads))
     }
 }
 
-/// Starts to read `count` samples. `prefetch` says that the caller does other work before `ffd_wait`.
-///
-/// # Safety
-/// `records` comes from `ffd_open` and has all these samples; as `ffd_open`.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ffd_start(
-    records: *const Records,
-    samples: *const [u64; 1],
-    count: usize,
-    prefetch: i32,
-    batch: *mut *mut Batch,
-    error: Text,
-) -> i32 {
-    // SAFETY: the caller's promise.
-    let (records, samples) = unsafe { (&*records, rows(samples, count)) };
-    // SAFETY: the caller's promise.
-    unsafe {
-        return_code(Batch::start(records, samples.as_flattened(), prefetch != 0), error, |started| {
-            *batch = Box::into_raw(Box::new(started));
-            0
-        })
+/// Samples whose reads have started. It owns their memory.
+#[pyclass]
+pub(crate) struct Batch {
+    batch: Detached<batch::Batch>,
+    /// Only this process can wait for the reads.
+    #[pyo3(get)]
+    process: u32,
+}
+
+#[pymethods]
+impl Batch {
+    /// Waits for the samples, and copies them.
+    fn copies<'py>(&mut self, py: Python<'py>) -> PyResult<Vec<Bound<'py, PyBytes>>> {
+        // SAFETY: the reads are complete, and the batch owns the memory.
+        let content = unsafe { interruptible(py, || self.batch.finish(false))?.bytes() };
+        Ok(self
+            .batch
+            .ranges()
+            .into_iter()
+            .map(|(start, end)| PyBytes::new(py, &content[start..end]))
+            .collect())
+    }
+
+    /// Waits for the samples, and returns the start and the end of each in the batch's array.
+    fn ranges(&mut self, py: Python<'_>) -> PyResult<Vec<(usize, usize)>> {
+        interruptible(py, || self.batch.finish(true))?;
+        Ok(self.batch.ranges())
+    }
+
+    /// It does not block after `ranges`.
+    #[getter]
+    fn __array_interface__(&mut self) -> Result<ArrayInterface> {
+        Ok(ArrayInterface::new(self.batch.finish(true)?, true))
     }
 }
 
-/// Waits for a batch. The first row of `ranges` receives the address and the size of its memory, which is valid until
-/// `ffd_forget`. The others receive the start and the end of each sample in it. Set `keep` to hold the memory for long.
-/// After EINTR, call it again.
-///
-/// # Safety
-/// `batch` comes from `ffd_start` in this process, and `ranges` has one row more than it has samples.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ffd_wait(batch: *mut Batch, keep: i32, ranges: *mut [u64; 2], error: Text) -> i32 {
-    // SAFETY: the caller's promise.
-    let batch = unsafe { &mut *batch };
-    // SAFETY: the caller's promise.
-    unsafe {
-        let ranges = std::slice::from_raw_parts_mut(ranges, batch.samples() + 1);
-        return_code(batch.finish(keep != 0), error, |memory| {
-            ranges[0] = [memory.at as u64, memory.bytes as u64];
-            batch.ranges(&mut ranges[1..]);
-            0
-        })
+/// A file that is being packed.
+#[pyclass]
+pub(crate) struct Writer(Option<writing::Writer>);
+
+#[pymethods]
+impl Writer {
+    /// Creates a file, or one part in a directory if `parts` is not 0.
+    #[new]
+    fn new(py: Python<'_>, path: PathBuf, part: u64, parts: u64) -> Result<Self> {
+        Ok(Self(Some(py.detach(|| writing::Writer::create(&path, part, parts))?)))
     }
-}
 
-/// # Safety
-/// `batch` comes from `ffd_start`, and is not used again.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ffd_forget(batch: *mut Batch) {
-    // SAFETY: the caller's promise.
-    drop(unsafe { Box::from_raw(batch) });
-}
-
-/// Reads everything and compares all checksums.
-///
-/// # Safety
-/// `records` comes from `ffd_open`.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ffd_check(records: *const Records, threads: usize, error: Text) -> i32 {
-    // SAFETY: the caller's promise.
-    unsafe { return_code((&*records).check(threads), error, |()| 0) }
-}
-
-/// # Safety
-/// `records` comes from `ffd_open`, and is not used again.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ffd_close(records: *mut Records) {
-    // SAFETY: the caller's promise.
-    drop(unsafe { Box::from_raw(records) });
-}
-
-/// Creates a file, or one part in a directory if `parts` is not 0.
-///
-/// # Safety
-/// As `ffd_open`.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ffd_create(
-    file: *const c_char,
-    part: u64,
-    parts: u64,
-    writer: *mut *mut Writer,
-    error: Text,
-) -> i32 {
-    // SAFETY: the caller's promise.
-    unsafe {
-        return_code(Writer::create(&path(file), part, parts), error, |created| {
-            *writer = Box::into_raw(Box::new(created));
-            0
-        })
+    fn append(&mut self, py: Python<'_>, sample: &Bound<'_, PyAny>) -> PyResult<()> {
+        let writer = self.0.as_mut().expect("no sample follows `finish`");
+        with_bytes(sample, |sample| Ok(py.detach(|| writer.append(sample))?))
     }
-}
 
-/// # Safety
-/// `writer` comes from `ffd_create`; there are `bytes` at `sample`.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ffd_append(writer: *mut Writer, sample: u64, bytes: usize, error: Text) -> i32 {
-    // SAFETY: the caller's promise.
-    unsafe {
-        return_code((&mut *writer).append(Memory { at: sample as *mut u8, bytes }.bytes()), error, |()| 0)
+    /// Publishes the file if it is complete, and otherwise discards it.
+    fn finish(&mut self, py: Python<'_>, is_complete: bool) -> Result<()> {
+        py.detach(|| self.0.take().filter(|_| is_complete).map_or(Ok(()), writing::Writer::finish))
     }
-}
-
-/// Publishes the file if `whole` is set, and otherwise discards it.
-///
-/// # Safety
-/// `writer` comes from `ffd_create`, and is not used again.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ffd_finish(writer: *mut Writer, whole: i32, error: Text) -> i32 {
-    // SAFETY: the caller's promise.
-    let writer = unsafe { Box::from_raw(writer) };
-    let finished = if whole != 0 { writer.finish() } else { Ok(()) };
-    // SAFETY: the caller's promise.
-    unsafe { return_code(finished, error, |()| 0) }
 }

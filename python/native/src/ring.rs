@@ -1,24 +1,34 @@
-//! The C functions behind `firefly.ring.Ring`, beside those of `fs3_ring.h`. They follow the conventions in `lib.rs`.
+//! The class behind `firefly.ring.Ring`.
 
 use std::io::{self, ErrorKind};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 
-use fs3ring::Ring;
-use fs3ring::ffi::{fs3_ring_read, fs3_ring_write};
+use fs3ring::ffi::{fs3_ring_add, fs3_ring_open};
+use pyo3::exceptions::PyRuntimeError;
+use pyo3::prelude::*;
+use pyo3::types::PyByteArray;
 use rustix::io::Errno;
 
+use crate::binding::{ArrayInterface, interruptible, rows, with_memory};
 use crate::data::Memory;
 use crate::error::{Error, Kind, Result};
 use crate::transfer::{Read, Transfer};
-use crate::{Text, memory, return_code, rows};
+
+/// A longer timeout could overflow the clock.
+const MAX_TIMEOUT_SECONDS: f64 = 1e9;
+
+const IN_USE: &str = "cannot use the ring: another call is in progress; give each thread its own ring";
 
 fn invalid(text: String) -> Error {
     Error { kind: Kind::Refused, text }
 }
 
 /// Checks rows of file, offset, size and place against a buffer of `capacity` bytes.
-fn validate(rows: &[[u64; 4]], capacity: usize) -> Result<Vec<Read>> {
-    let mut reads = Vec::with_capacity(rows.len());
-    for (index, &[file, offset, bytes, place]) in rows.iter().enumerate() {
+fn validate(table: &[u8], capacity: usize) -> Result<Vec<Read>> {
+    let mut reads = Vec::new();
+    for (index, [file, offset, bytes, place]) in rows(table).enumerate() {
         let [offset, bytes, place] = [offset, bytes, place].map(|number| number as i64);
         if offset < 0 || bytes < 0 || offset.checked_add(bytes).is_none() {
             return Err(invalid(format!(
@@ -45,14 +55,17 @@ fn validate(rows: &[[u64; 4]], capacity: usize) -> Result<Vec<Read>> {
     }
 }
 
-fn read_failure(index: usize, errno: i32) -> String {
+fn read_failure((index, errno): (usize, i32)) -> Error {
     let is_closed = errno == Errno::BADF.raw_os_error();
     let hint = if is_closed { "; pass a handle from `add`, and keep its file open for reading" } else { "" };
-    format!("read {index} failed: {}{hint}", io::Error::from_raw_os_error(errno))
+    let text = format!("read {index} failed: {}{hint}", io::Error::from_raw_os_error(errno));
+    // A program would take EINTR for a signal, and might retry forever.
+    let errno = if errno == Errno::INTR.raw_os_error() { Errno::IO.raw_os_error() } else { errno };
+    Error { kind: Kind::System(errno), text }
 }
 
-fn prepare(ring: &Ring, rows: &[[u64; 4]], into: Memory) -> Result<(Vec<Read>, Option<Memory>)> {
-    let mut reads = validate(rows, into.bytes)?;
+fn prepare(ring: &fs3ring::Ring, table: &[u8], into: Memory) -> Result<(Vec<Read>, Option<Memory>)> {
+    let mut reads = validate(table, into.bytes)?;
     let start = (into.at as usize).wrapping_sub(ring.memory() as usize);
     if start.checked_add(into.bytes).is_none_or(|end| end > ring.size()) {
         return Ok((reads, Some(into)));
@@ -63,6 +76,8 @@ fn prepare(ring: &Ring, rows: &[[u64; 4]], into: Memory) -> Result<(Vec<Read>, O
 
 pub(crate) fn ring_error(error: io::Error) -> Error {
     let errno = Errno::from_io_error(&error).unwrap_or(match error.kind() {
+        ErrorKind::InvalidInput => Errno::INVAL,
+        ErrorKind::WouldBlock => Errno::AGAIN,
         ErrorKind::NotConnected => Errno::NOTCONN,
         ErrorKind::PermissionDenied => Errno::PERM,
         _ => Errno::IO,
@@ -70,101 +85,112 @@ pub(crate) fn ring_error(error: io::Error) -> Error {
     Error { kind: Kind::System(errno.raw_os_error()), text: error.to_string() }
 }
 
-/// As `fs3_ring_read` or `fs3_ring_write` for each of `count` requests, because a call through ctypes costs more than a
-/// small read. A request has a flag for writes, the file, the offset, the place in the ring's memory, the size and the
-/// tag. It stops at the first error.
-///
-/// # Safety
-/// `ring` is open, and no other thread uses it. `requests` are valid, but need not be aligned.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn ffr_queue(ring: *mut Ring, requests: *const [u64; 6], count: usize) -> i32 {
-    // SAFETY: the caller's promise. The functions check the range before they use it.
-    let queue = |index| unsafe {
-        let [is_write, file, offset, place, size, tag] = requests.add(index).read_unaligned();
-        let at = (*ring).memory().wrapping_add(place as usize);
-        match is_write {
-            0 => fs3_ring_read(ring, file, offset, at, size as usize, tag),
-            _ => fs3_ring_write(ring, file, offset, at, size as usize, tag),
+#[pyclass(frozen)]
+pub(crate) struct Ring {
+    ring: Mutex<fs3ring::Ring>,
+    memory: Memory,
+    is_closed: AtomicBool,
+}
+
+impl Ring {
+    fn check_open(&self) -> Result<()> {
+        if self.is_closed.load(Relaxed) { Err(invalid("the ring is closed".into())) } else { Ok(()) }
+    }
+
+    fn lock(&self) -> PyResult<MutexGuard<'_, fs3ring::Ring>> {
+        self.check_open()?;
+        self.ring.try_lock().map_err(|_| PyRuntimeError::new_err(IN_USE))
+    }
+}
+
+fn check(errno: i32) -> Result<()> {
+    if errno == 0 { Ok(()) } else { Err(ring_error(io::Error::from_raw_os_error(errno))) }
+}
+
+#[pymethods]
+impl Ring {
+    #[new]
+    fn new(py: Python<'_>, file: i32, entries: u32, bytes: usize) -> Result<Self> {
+        let ring = py.detach(|| {
+            let mut ring = std::ptr::null_mut();
+            // SAFETY: the caller keeps the file open. On success, `ring` is a box that we own.
+            unsafe {
+                check(fs3_ring_open(file, entries, bytes, &raw mut ring)).map(|()| *Box::from_raw(ring))
+            }
+        })?;
+        let memory = Memory { at: ring.memory(), bytes: ring.size() };
+        Ok(Self { ring: Mutex::new(ring), memory, is_closed: AtomicBool::new(false) })
+    }
+
+    #[getter]
+    fn __array_interface__(&self) -> ArrayInterface {
+        ArrayInterface::new(self.memory, false)
+    }
+
+    fn add(&self, py: Python<'_>, file: i32) -> PyResult<u64> {
+        let (ring, mut id) = (&*self.lock()?, 0);
+        // SAFETY: the caller keeps the file open.
+        check(py.detach(|| unsafe { fs3_ring_add(ring, file, &raw mut id) }))?;
+        Ok(id)
+    }
+
+    /// It keeps the GIL, because it only writes to memory.
+    fn queue(
+        &self,
+        is_write: bool,
+        file: u64,
+        offset: u64,
+        place: usize,
+        bytes: usize,
+        tag: u64,
+    ) -> PyResult<()> {
+        let queue = if is_write { fs3ring::Ring::write } else { fs3ring::Ring::read };
+        Ok(queue(&mut *self.lock()?, file.into(), offset, place, bytes, tag).map_err(ring_error)?)
+    }
+
+    /// Returns the tag and the result of each completed request.
+    fn wait(&self, py: Python<'_>, least: usize, timeout: Option<f64>) -> PyResult<Vec<(u64, i64)>> {
+        let ring = &mut *self.lock()?;
+        let timeout = timeout.map(|seconds| Duration::from_secs_f64(seconds.clamp(0.0, MAX_TIMEOUT_SECONDS)));
+        let start = Instant::now();
+        interruptible(py, || {
+            // A signal handler may have closed the ring.
+            self.check_open()?;
+            ring.wait(least, timeout.map(|timeout| timeout.saturating_sub(start.elapsed())))
+                .map_err(ring_error)
+        })?;
+        Ok(std::iter::from_fn(|| ring.take()).map(|done| (done.tag, done.result)).collect())
+    }
+
+    /// Runs the reads of a table of file, offset, size and place. Returns their byte counts, as an array of `int64`.
+    fn read_many<'py>(
+        &self,
+        py: Python<'py>,
+        table: &[u8],
+        into: &Bound<'py, PyAny>,
+    ) -> PyResult<Bound<'py, PyByteArray>> {
+        let ring = &mut *self.lock()?;
+        if let pending @ 1.. = ring.pending() {
+            Err(invalid(format!("cannot read: the ring has {pending} earlier requests; call `wait` first")))?;
         }
-    };
-    (0..count).map(queue).find(|errno| *errno != 0).unwrap_or(0)
-}
-
-/// The requests that were queued, and whose completions have not been taken.
-///
-/// # Safety
-/// `ring` is open, and no other thread uses it.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn ffr_pending(ring: *const Ring) -> usize {
-    // SAFETY: the caller's promise.
-    unsafe { &*ring }.pending()
-}
-
-/// Prepares `count` reads into the buffer of `bytes` bytes at `into`. Each has a file, an offset, a size and a place.
-///
-/// # Safety
-/// `ring` is open and has no requests. The buffer is valid until `ffr_free`, and so are the other pointers.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn ffr_prepare(
-    ring: *const Ring,
-    reads: *const [u64; 4],
-    count: usize,
-    into: u64,
-    bytes: u64,
-    transfer: *mut *mut Transfer,
-    error: Text,
-) -> i32 {
-    // SAFETY: the caller's promise.
-    unsafe {
-        return_code(prepare(&*ring, rows(reads, count), memory(into, bytes)), error, |(reads, outside)| {
-            *transfer = Box::into_raw(Box::new(Transfer::new(reads, outside)));
-            0
+        with_memory(into, true, |into| {
+            let (reads, outside) = py.detach(|| prepare(ring, table, into))?;
+            // SAFETY: the memory is lent to this call.
+            let mut transfer = unsafe { Transfer::new(reads, outside) };
+            let result = interruptible(py, || transfer.finish(ring).map_err(ring_error));
+            // A later call would take the abandoned reads for its own.
+            if ring.pending() > 0 {
+                self.close();
+            }
+            result?;
+            transfer.failure.map(read_failure).map_or(Ok(()), Err)?;
+            let counts: Vec<_> = transfer.counts.iter().map(|count| count.to_ne_bytes()).collect();
+            Ok(PyByteArray::new(py, counts.as_flattened()))
         })
     }
-}
 
-/// Runs the reads, and stores the byte count of each. After EINTR, call it again.
-///
-/// # Safety
-/// `ring` and `transfer` are those of `ffr_prepare`, and no other thread uses them. `counts` has a number per read.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn ffr_run(
-    ring: *mut Ring,
-    transfer: *mut Transfer,
-    counts: *mut usize,
-    error: Text,
-) -> i32 {
-    // SAFETY: the caller's promise.
-    let (ring, transfer) = unsafe { (&mut *ring, &mut *transfer) };
-    let result = transfer.finish(ring).map_err(ring_error).and_then(|()| match transfer.failure {
-        Some((index, errno)) => Err(Error {
-            // The caller would take EINTR for a signal, and call again forever.
-            kind: Kind::System(if errno == Errno::INTR.raw_os_error() {
-                Errno::IO.raw_os_error()
-            } else {
-                errno
-            }),
-            text: read_failure(index, errno),
-        }),
-        None => Ok(()),
-    });
-    // SAFETY: the caller's promise.
-    unsafe {
-        return_code(result, error, |()| {
-            counts.copy_from_nonoverlapping(transfer.counts.as_ptr(), transfer.counts.len());
-            0
-        })
+    /// Refuses further calls. The memory stays mapped until the object is freed.
+    fn close(&self) {
+        self.is_closed.store(true, Relaxed);
     }
-}
-
-/// Frees a transfer. Returns whether it has left requests in the ring, which is then unusable.
-///
-/// # Safety
-/// As `ffr_run`, and `transfer` is not used again.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn ffr_free(ring: *const Ring, transfer: *mut Transfer) -> i32 {
-    // SAFETY: the caller's promise.
-    drop(unsafe { Box::from_raw(transfer) });
-    // SAFETY: as above.
-    (unsafe { &*ring }.pending() > 0).into()
 }

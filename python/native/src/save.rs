@@ -59,11 +59,12 @@ pub(crate) struct Shared {
 }
 
 /// A save in progress.
-pub struct Save {
+pub(crate) struct Save {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
     /// The checkpoint that this rank commits, if any.
     commits: Option<(PathBuf, Checkpoint)>,
+    process: u32,
 }
 
 impl Save {
@@ -101,7 +102,7 @@ impl Save {
         };
         let thread =
             std::thread::Builder::new().name("ff-checkpoint".into()).spawn(run).map_err(at(place))?;
-        Ok(Save { shared, thread: Some(thread), commits: None })
+        Ok(Save { shared, thread: Some(thread), commits: None, process: std::process::id() })
     }
 
     /// Whether the save has completed or failed.
@@ -136,6 +137,10 @@ impl Save {
 
 impl Drop for Save {
     fn drop(&mut self) {
+        // A forked child does not have the thread, and must not discard its parent's checkpoint.
+        if self.process != std::process::id() {
+            return std::mem::forget(self.thread.take());
+        }
         self.give_up(Duration::ZERO);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();

@@ -77,7 +77,7 @@ enum Reads {
 }
 
 /// A batch whose reads have started.
-pub struct Batch {
+pub(super) struct Batch {
     plan: Arc<Plan>,
     reads: Reads,
 }
@@ -157,19 +157,17 @@ impl Batch {
         Ok(memory)
     }
 
-    /// Stores the start and the end of each sample in the memory, in request order.
-    pub(super) fn ranges(&self, ranges: &mut [[u64; 2]]) {
+    /// The start and the end of each sample in the memory, in request order.
+    pub(super) fn ranges(&self) -> Vec<(usize, usize)> {
         let Plan { samples, places, extents, starts, .. } = &*self.plan;
+        let mut ranges = vec![(0, 0); samples.len()];
         for (extent, start) in extents.iter().zip(starts) {
             for place in extent.places.clone() {
                 let Entry { offset, bytes, .. } = places[place].1;
-                let start = *start as u64 + (offset - extent.offset);
-                ranges[samples[place].1] = [start, start + bytes];
+                let start = start + (offset - extent.offset) as usize;
+                ranges[samples[place].1] = (start, start + bytes as usize);
             }
         }
-    }
-
-    pub(super) fn samples(&self) -> usize {
-        self.plan.samples.len()
+        ranges
     }
 }

@@ -273,7 +273,7 @@ fn reserve_descriptors(parts: u64) -> io::Result<bool> {
 }
 
 /// An opened data set.
-pub struct Records {
+pub(super) struct Records {
     pub(super) sources: Arc<[Source]>,
     /// The index of each file's first sample, followed by the total count.
     starts: Vec<u64>,

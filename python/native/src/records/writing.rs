@@ -14,7 +14,7 @@ use crate::error::{Error, Kind, Result, at};
 const BUFFER: usize = 1 << 20;
 
 /// A file being written, under a temporary name until it is complete.
-pub struct Writer {
+pub(super) struct Writer {
     path: PathBuf,
     new: PathBuf,
     data: BufWriter<File>,
