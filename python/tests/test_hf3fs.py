@@ -48,6 +48,15 @@ def test_results_come_in_the_order_of_their_requests(tmp_path, shm):
     assert all(reads._rings.values()) == bool(os.environ.get("FIREFLY_TEST_MOUNT"))
 
 
+def test_the_programs_own_slice_gets_the_result_of_each_use(tmp_path, shm):
+    (tmp_path / "file").write_text("content")
+    part, ring = make_iovec(shm, None)[:10], make_ioring(None, 1)
+    with open(tmp_path / "file", "rb") as file:
+        for offset, expected in (0, b"content"), (4, b"ent"), (7, b""):
+            (done,) = ring.prepare(part, True, file.fileno(), offset).wait()
+            assert done.result == part.result and bytes(shm.buf[: part.result]) == expected
+
+
 @pytest.mark.parametrize("read", [True, False])
 def test_a_request_for_a_closed_file_does_not_reach_the_next_file_with_its_descriptor(tmp_path, shm, read):
     for name in "first", "second":

@@ -49,6 +49,8 @@ def _identity(fd: int) -> tuple[int, int] | None:
 
 @dataclass
 class _Request:
+    given: iovec
+    # A copy, because a program may queue the same range twice.
     iov: iovec
     fd: int
     offset: int
@@ -73,8 +75,8 @@ class ioring:
             raise OSError(errno.EINVAL, f"cannot queue a request: offset {off} is out of range")
         if len(self._prepared) + len(self._done) >= self.entries:
             raise OSError(errno.EAGAIN, "cannot queue a request: all entries are in use; call `wait` first")
-        iov = iovec(iov.shm, iov.base_off, iov.size, userdata=userdata)
-        self._prepared.append(_Request(iov, fd, off, _identity(fd)))
+        own = iovec(iov.shm, iov.base_off, iov.size, userdata=userdata)
+        self._prepared.append(_Request(iov, own, fd, off, _identity(fd)))
         return self
 
     def submit(self) -> ioring:
@@ -102,7 +104,9 @@ class ioring:
             # The next batch would get the completions of this one.
             self._rings.clear()
             raise
-        self._done.extend(request.iov for request in requests)
+        for request in requests:
+            request.given.result, request.given.userdata = request.iov.result, request.iov.userdata
+            self._done.append(request.iov)
         return self
 
     def wait(self, *, max_results: int = 0, min_results: int = 0, timeout: Any = None) -> list[iovec]:
