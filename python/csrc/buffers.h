@@ -68,7 +68,7 @@ inline void checkPlace(const Tensor& tensor, const char* op) {
 // Then other ranks may have theirs in another order, and what goes between them is a copy in the usual one.
 inline bool isTurned(const Tensor& tensor) {
   return tensor.defined() && tensor.layout() == at::kStrided && tensor.device().is_cpu() && !tensor.is_conj() &&
-      !tensor.is_neg() && !tensor.is_contiguous(tensor.suggest_memory_format()) && tensor.is_non_overlapping_and_dense();
+      !tensor.is_neg() && !tensor.is_contiguous() && tensor.is_non_overlapping_and_dense();
 }
 
 // A tensor that the operation writes: it must be used in place.

@@ -420,14 +420,17 @@ def test_group_is_rebuilt_in_the_same_process():
 
 
 def test_transposed_tensors_are_taken_by_element_whatever_the_others_have():
-    """As `torch.linalg` returns them."""
+    """As `torch.linalg` returns them, and images and videos with the channels last."""
 
     def body(rank):
-        def turned(offset=0):
-            plain = torch.arange(12.0).reshape(3, 4) + offset
-            return plain.t().contiguous().t() if rank == 0 else plain
+        for shape in (3, 4), (2, 3, 4, 5), (2, 3, 4, 5, 6):
+            check(rank, torch.arange(float(torch.Size(shape).numel())).reshape(shape))
 
-        wanted = torch.arange(12.0).reshape(3, 4)
+    def check(rank, wanted):
+        def turned(offset=0):
+            plain, axis = wanted + offset, 0 if wanted.dim() == 2 else 1
+            return plain.movedim(axis, -1).contiguous().movedim(-1, axis) if rank == 0 else plain
+
         tensor = turned()
         assert tensor.is_contiguous() == (rank == 1)
         dist.all_reduce(tensor)
