@@ -49,9 +49,18 @@ impl Plan {
         ((self.warm_up_days + self.window_days) * DAY as f64) as u64
     }
 
-    /// Describes the jobs that are submitted before, in and after the window. Fails if it has none, because all
-    /// results would be zero.
+    /// Describes the jobs that are submitted before, in and after the window. Fails if it has none, or if jobs
+    /// would wait forever for nodes without a group, because the results would mean nothing.
     pub fn measured_jobs(&self) -> Result<String, String> {
+        if self.tasks.iter().any(|task| task.group.is_empty())
+            && self.cluster.machines.iter().all(|machine| !machine.group.is_empty())
+        {
+            return Err(
+                "cannot place the jobs that have no group, because every node has one: give each job a \
+                        `group`, or remove that column from the nodes"
+                    .into(),
+            );
+        }
         let before = |ms: u64| self.tasks.partition_point(|task| task.submit_s.saturating_mul(1_000) < ms);
         let (early, until_end) = (before((self.warm_up_days * DAY as f64) as u64), before(self.end()));
         let (measured, late) = (until_end - early, self.tasks.len() - until_end);

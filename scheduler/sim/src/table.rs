@@ -4,10 +4,11 @@
 //! empty cell counts as missing.
 
 use crate::trace::TraceError;
-use csv::StringRecord;
+use csv::{DeserializeErrorKind, StringRecord};
 use firefly_types::text::{self, NotText};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::num::IntErrorKind;
 
 /// Reads all rows. `check` validates each row, and returns the invalid column's name and the problem.
 pub(crate) fn rows<T: DeserializeOwned>(
@@ -46,12 +47,22 @@ pub(crate) fn rows<T: DeserializeOwned>(
         let (names, cells): (StringRecord, StringRecord) =
             header.iter().zip(&record).filter(|(_, cell)| !cell.is_empty()).unzip();
         let row = cells.deserialize(Some(&names)).map_err(|cause| match cause.kind() {
-            csv::ErrorKind::Deserialize { err, .. } => match err.field().map(|index| index as usize) {
-                Some(index) => invalid(&names[index], format!("{:?}: {}", &cells[index], err.kind())),
-                None => {
-                    error(Some(line), format!("{}; the header row is {:?}", err.kind(), header.join(",")))
+            csv::ErrorKind::Deserialize { err, .. } => {
+                let what = match err.kind() {
+                    DeserializeErrorKind::ParseInt(cause) if *cause.kind() == IntErrorKind::InvalidDigit => {
+                        "expected a whole number: write it with digits only".into()
+                    }
+                    other => other.to_string(),
+                };
+                let empty = header.iter().find(|name| what == format!("missing field `{name}`"));
+                match (err.field().map(|index| index as usize), empty) {
+                    (Some(index), _) => invalid(&names[index], format!("{:?}: {what}", &cells[index])),
+                    (None, Some(name)) => invalid(name, "the cell is empty: enter a value".into()),
+                    (None, None) => {
+                        error(Some(line), format!("{what}; the header row is {:?}", header.join(",")))
+                    }
                 }
-            },
+            }
             _ => error(Some(line), cause.to_string()),
         })?;
         check(&row).map_err(|(name, what)| invalid(name, what))?;
@@ -155,11 +166,11 @@ mod tests {
             ("nodes,user\n1,a\n#BEZUG!,b\n", "line 3"),
             ("nodes,user\n1,a\n#N/A,b\n", "line 3"),
             ("nodes,user\n####,a\n", "line 2"),
-            ("nodes,user\n1.5,a\n", "line 2, column 1 (nodes): \"1.5\""),
+            ("nodes,user\n1.5,a\n", "line 2, column 1 (nodes): \"1.5\": expected a whole number"),
             ("nodes,user\n\"1,000\",a\n", "\"1,000\""),
             ("nodes;user\n512.000;a\n", "column 1 (nodes): \"512.000\""),
             ("nodes;user;hours\n1;a;1,5\n", "column 3 (hours): \"1,5\""),
-            ("nodes,user\n,a\n", "line 2: missing field `nodes`"),
+            ("nodes,user\n,a\n", "line 2, column 1 (nodes): the cell is empty"),
             ("nodes,user\n1\n", "line 2: 1 columns, the header has 2"),
             ("nodes,user\n1,a,b\n", "line 2: 3 columns, the header has 2"),
             ("nodes,user,Nodes\n1,a,2\n", "duplicate field `nodes`"),

@@ -241,7 +241,10 @@ mod tests {
         let good = "submit_s,user,nodes,gpus,run_s\n0,ann,1,8,60\n";
         assert_eq!(read_jobs(good.as_bytes(), "x").unwrap()[0].user, "ann");
         let bad = refused("submit_s,user,nodes,gpus,run_s\n0,ann,1,8,60\n5,bob,many,8,60\n");
-        assert_eq!(bad, "jobs.csv, line 3, column 3 (nodes): \"many\": invalid digit found in string");
+        assert_eq!(
+            bad,
+            "jobs.csv, line 3, column 3 (nodes): \"many\": expected a whole number: write it with digits only"
+        );
         let bad = refused("submit_s,user,nodes,gpus,run_s\n# a comment\n\n0,ann,0,8,60\n");
         assert_eq!(bad, "jobs.csv, line 4, column 3 (nodes): a job needs at least one node");
         let bad = refused("submit_s,user,nodes,gpus,run_s\n0,ann,1,8\n");

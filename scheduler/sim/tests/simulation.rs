@@ -183,3 +183,14 @@ JobID|User|Submit|Elapsed|Timelimit|State|AllocTRES
     }
     assert!(serde_json::to_value(Policy::default()).unwrap().get("preset").is_none());
 }
+
+#[test]
+fn jobs_without_a_group_need_a_node_without_one() {
+    let mut plan = plan(1);
+    plan.cluster.machines[1..].iter_mut().for_each(|machine| machine.group = "h100".into());
+    assert!(plan.measured_jobs().is_ok());
+    plan.cluster.machines[0].group = "a100".into();
+    assert!(plan.measured_jobs().unwrap_err().contains("give each job a `group`"));
+    plan.tasks.iter_mut().for_each(|task| task.group = "h100".into());
+    assert!(plan.measured_jobs().is_ok());
+}
