@@ -66,8 +66,10 @@ def loader_problems(file: Path, runtime: Path) -> Iterator[str]:
     else:
         environment |= {"LD_TRACE_LOADED_OBJECTS": "1", "LD_WARN": "1"}
     result = subprocess.run(command, env=environment, check=False, capture_output=True, text=True)
-    if result.returncode != 0 or result.stderr or "not found" in result.stdout:
-        yield f"does not load with glibc 2.34: {result.stderr.strip() or result.stdout.strip()}"
+    # The interpreter provides these symbols to an extension module.
+    errors = re.sub(r"(?m)^undefined symbol: _?Py\w+\s.*\n", "", result.stderr)
+    if result.returncode != 0 or errors or "not found" in result.stdout:
+        yield f"does not load with glibc 2.34: {errors.strip() or result.stdout.strip()}"
 
 
 def dependency_problems(depends: str) -> Iterator[str]:

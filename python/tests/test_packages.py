@@ -111,6 +111,16 @@ def test_symbol_versions(tmp_path: Path, library: str, version: str, problems: l
     assert list(portability.symbol_problems(user)) == problems
 
 
+@pytest.mark.parametrize(("symbol", "is_missing"), [("PyList_New", False), ("_Py_DecRef", False), ("new_call", True)])
+def test_only_the_interpreter_may_provide_undefined_symbols(tmp_path: Path, symbol: str, is_missing: bool) -> None:
+    [loader] = {word for word in Path("/proc/self/maps").read_text().split() if "/ld-linux-" in word}
+    (tmp_path / "host/sysroot/lib64").mkdir(parents=True)
+    (tmp_path / "host/sysroot/lib64" / Path(loader).name).symlink_to(loader)
+    source = f"void {symbol}(void); void call(void) {{ {symbol}(); }}"
+    module = compile_c(tmp_path / "module.so", source, "-shared", "-fPIC", "-nostdlib")
+    assert [symbol in problem for problem in portability.loader_problems(module, tmp_path)] == [True] * is_missing
+
+
 def test_dependencies_that_ubuntu_cannot_satisfy() -> None:
     assert list(portability.dependency_problems("adduser, libc6 (>= 2.34), libgcc-s1 (>= 4.2)\n")) == []
     problems = portability.dependency_problems("libc6 (>= 2.36), libfuse3-4")
