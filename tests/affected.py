@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[1]
 END_TO_END = "tests/tests/all"
 # The programs and libraries that end-to-end and Python tests run.
 PRODUCTS = {"firefly-cli", "firefly-reduce-ffi", "firefly-checkpoint", "firefly-nccl"}
-BUILD_FILES = r"Cargo\.(toml|lock)|rust-toolchain\.toml|\.config/.*|tests/(cargo|rustc-and-clippy)\.sh"
+BUILD_FILES = r"Cargo\.(toml|lock)|rust-toolchain\.toml|\.(cargo|config)/.*|tests/(cargo|rustc-and-clippy)\.sh"
 # They read the source or the manual, so any change can fail them.
 SOURCE_TESTS = {f"python/tests/test_{name}.py" for name in ("docs", "environment", "structure", "terms")}
 # A test of the whole product uses a part if its source has one of these words. Other directories affect all such tests.

@@ -2,6 +2,7 @@
 
 import importlib
 import os
+import sys
 from functools import cache
 from types import ModuleType
 
@@ -11,6 +12,9 @@ __all__ = ["library", "threads"]
 @cache
 def library() -> ModuleType:
     """Imports the library on first use, because most of the package works without it."""
+    # The library would crash such an interpreter, whose objects have another layout.
+    if "t" in sys.abiflags:
+        raise ImportError("cannot load libffcheckpoint.so in a free-threaded Python: use a standard build")
     try:
         return importlib.import_module("firefly.libffcheckpoint")
     except ModuleNotFoundError:

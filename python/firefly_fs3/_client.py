@@ -1,5 +1,6 @@
 """The loader of the bundled Rust library (python/native/src/fs3.rs), whose calls run without the GIL."""
 
+import sys
 from functools import cache
 from importlib.machinery import PathFinder
 from importlib.util import find_spec, module_from_spec
@@ -9,6 +10,8 @@ from types import ModuleType
 @cache
 def library() -> ModuleType:
     """An `import` statement would also import `firefly`, and with it torch."""
+    if "t" in sys.abiflags:
+        raise ImportError("cannot use fs3:// in a free-threaded Python: use a standard build")
     package = find_spec("firefly")
     spec = package and PathFinder.find_spec("firefly.libffcheckpoint", package.submodule_search_locations)
     if spec is None or spec.loader is None:

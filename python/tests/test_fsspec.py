@@ -3,6 +3,7 @@
 import errno
 import gc
 import gzip
+import importlib
 import io
 import json
 import multiprocessing
@@ -611,6 +612,14 @@ def test_changes_of_another_client_are_seen_at_once(fs, root, state, tmp_path):
         assert fs.cat(path) == data and [entry["size"] for entry in fs.ls(root)] == [len(data)]
     ff(state, "fs", "rm", path)
     assert not fs.exists(path) and fs.ls(root) == []
+
+
+@pytest.mark.parametrize("module", ["firefly_fs3._client", "firefly._native"])
+def test_a_free_threaded_interpreter_is_refused(monkeypatch, module):
+    load = importlib.import_module(module).library.__wrapped__
+    monkeypatch.setattr(sys, "abiflags", "t")
+    with pytest.raises(ImportError, match="free-threaded"):
+        load()
 
 
 def test_torch_is_not_imported(root):
