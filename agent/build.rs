@@ -29,7 +29,7 @@ fn find_sources(dir: &Path, sources: &mut Vec<PathBuf>) -> io::Result<()> {
         let path = entry?.path();
         if path.is_dir() {
             find_sources(&path, sources)?;
-        } else if path.extension().is_some_and(|extension| extension == "py") {
+        } else if path.extension().is_some_and(|extension| extension == "py" || extension == "sh") {
             sources.push(path);
         }
     }

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 import sys
-from importlib.machinery import ModuleSpec, SourceFileLoader
+from binascii import crc32
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -20,15 +21,17 @@ _GENERATED = ("cache", "-packages", "transformers_modules", "torchinductor")
 _EXIT_CANNOT_RUN = 126
 
 
-def install(since_ms: int, until_ms: int) -> None:
-    """The job began to use its code at `since_ms`, and this attempt started at `until_ms`."""
-    copy, _, original = os.environ.get("FIREFLY_CODE_COPY", "").partition(":")
-    if original:
-        snapshot = _Snapshot(os.path.realpath(copy), os.path.realpath(original), since_ms)
+def _settings() -> tuple[int, int, list[str]]:
+    """When the job began to use its code, when this attempt started, and the checksums of earlier attempts."""
+    since_ms, until_ms, _, digests = os.environ["FIREFLY_CODE_CHECK"].split(",")
+    return int(since_ms), int(until_ms), digests.split()
+
+
+def install() -> None:
+    if snapshot := _Snapshot.of_job():
         snapshot.redirect_imports()
         sys.meta_path.insert(0, snapshot)
-    if since_ms < until_ms:
-        _refuse_changes(since_ms, until_ms)
+    _Modules(*_settings()).watch()
 
 
 def _is_below(path: str, directory: str) -> bool:
@@ -38,6 +41,11 @@ def _is_below(path: str, directory: str) -> bool:
 class _Snapshot:
     def __init__(self, copy: str, original: str, since_ms: int) -> None:
         self._copy, self._original, self._since_ms = copy, original, since_ms
+
+    @classmethod
+    def of_job(cls) -> _Snapshot | None:
+        copy, _, original = os.environ.get("FIREFLY_CODE_COPY", "").partition(":")
+        return cls(os.path.realpath(copy), os.path.realpath(original), _settings()[0]) if original else None
 
     def _redirect(self, path: str) -> str:
         real = os.path.realpath(path)
@@ -75,24 +83,44 @@ class _Snapshot:
 
         finder.find_spec = find_spec
 
-    def find_spec(self, name: str, path: Any = None, target: Any = None) -> None:
-        """Finds nothing. An audit hook slows a program down, so only pip gets one."""
-        if name == "pip._internal.commands.install" and self._is_environment_shared():
-            sys.addaudithook(self._refuse_editable_install)
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        """Keeps pip and Poetry from installing the snapshot. An audit hook slows a program down, so only pip gets one."""
+        if name == "pip._internal.commands.install":
+            sys.addaudithook(self._guard_pip)
+        if name != "poetry.masonry.builders.editable" or not (spec := PathFinder.find_spec(name, path)):
+            return None
+        loader: Any = spec.loader
+        execute = loader.exec_module
+        loader.exec_module = lambda module: (execute(module), self._guard_poetry(module.EditableBuilder))
+        return spec
 
-    def _is_environment_shared(self) -> bool:
-        is_in_image = "FIREFLY_IN_CONTAINER" in os.environ and os.stat(sys.prefix).st_dev == os.stat("/").st_dev
-        is_older_than_job = os.lstat(sys.executable).st_ctime * 1000 < self._since_ms
-        return is_older_than_job and not is_in_image and not _is_below(os.path.realpath(sys.prefix), self._copy)
+    def refusal(self, prefix: str) -> str | None:
+        """Why the snapshot must not be installed into an environment. `None` if that is the job's own."""
+        is_in_image = "FIREFLY_IN_CONTAINER" in os.environ and os.stat(prefix).st_dev == os.stat("/").st_dev
+        is_older_than_job = os.lstat(os.path.join(prefix, "bin", "python3")).st_ctime * 1000 < self._since_ms
+        if not is_older_than_job or is_in_image or _is_below(os.path.realpath(prefix), self._copy):
+            return None
+        return (
+            f"cannot install the job's code snapshot into {os.path.realpath(prefix)}: other programs would then import "
+            f"it; install the project from {self._original} before you submit, and the job imports from its snapshot"
+        )
 
-    def _refuse_editable_install(self, event: str, details: tuple[Any, ...]) -> None:
+    def _guard_pip(self, event: str, details: tuple[Any, ...]) -> None:
         if event != "subprocess.Popen" or not _is_below(os.path.realpath(details[2] or "."), self._copy):
             return
-        if any(str(word).endswith("build_editable") or word == "develop" for word in details[1]):
-            raise sys.modules["pip._internal.exceptions"].InstallationError(
-                f"cannot install the job's code snapshot into {sys.prefix}: other programs would then import it; "
-                f"run `pip install -e` in {self._original} before you submit, and the job imports from its snapshot"
-            )
+        is_editable = any(str(word).endswith("build_editable") or word == "develop" for word in details[1])
+        if is_editable and (refusal := self.refusal(sys.prefix)):
+            raise sys.modules["pip._internal.exceptions"].InstallationError(refusal)
+
+    def _guard_poetry(self, builder: Any) -> None:
+        build = builder.build
+
+        def checked_build(this: Any, *arguments: Any, **options: Any) -> Any:
+            if _is_below(os.path.realpath(this._path), self._copy) and (refusal := self.refusal(this._env.path)):
+                _fail(refusal)
+            return build(this, *arguments, **options)
+
+        builder.build = checked_build
 
 
 def _is_users_code(path: str, working_directory: str) -> bool:
@@ -109,30 +137,54 @@ def _is_users_code(path: str, working_directory: str) -> bool:
     return False
 
 
-def _refuse_changes(since_ms: int, until_ms: int) -> None:
-    """A file that has changed during this attempt is accepted, because the job may have generated it."""
-    get_code = SourceFileLoader.get_code
-    working_directory = os.path.realpath("/proc/self/cwd")
+class _Modules:
+    """Records the checksums of the user's modules, and refuses edited ones in a restart."""
 
-    def check(path: str) -> None:
+    def __init__(self, since_ms: int, until_ms: int, digests: list[str]) -> None:
+        self._since_ms, self._until_ms, self._digests = since_ms, until_ms, digests
+        self._working_directory = os.path.realpath("/proc/self/cwd")
+        self._standard_library = os.path.dirname(os.__file__)
+
+    def watch(self) -> None:
+        get_code = SourceFileLoader.get_code
+
+        def checked_get_code(loader: Any, fullname: str) -> Any:
+            self._check(os.fspath(loader.path))
+            return get_code(loader, fullname)
+
+        SourceFileLoader.get_code = checked_get_code  # type: ignore[method-assign, assignment]
+        if os.path.isfile(sys.argv[0]):
+            self._check(sys.argv[0])
+
+    def _check(self, path: str) -> None:
+        # Most imports end here, without a system call.
+        if "/site-packages/" in path or "/dist-packages/" in path or _is_below(path, self._standard_library):
+            return
+        path = os.path.realpath(path)
+        if not _is_users_code(path, self._working_directory):
+            return
         try:
-            has_changed = since_ms < int(os.stat(path).st_ctime * 1000) <= until_ms
+            with open(path, "rb") as file:
+                digest = str(crc32(file.read(), crc32(os.fsencode(path))))
+                changed_ms = int(os.fstat(file.fileno()).st_ctime * 1000)
         except OSError:
             return
-        if has_changed and _is_users_code(os.path.realpath(path), working_directory):
+        if digest in self._digests:
+            return
+        # A file that has changed during this attempt is accepted, because the job may have generated it.
+        if self._since_ms < changed_ms <= self._until_ms:
             _fail(
-                f"cannot restart the job: {os.path.abspath(path)} has changed since its first attempt; run "
-                f"`ff job requeue j{os.environ.get('FIREFLY_JOB_ID')}` to continue with the new code, or submit "
-                "with --snapshot"
+                f"cannot restart the job: {path} has changed since its first attempt; run `ff job requeue "
+                f"j{os.environ.get('FIREFLY_JOB_ID')}` to continue with the new code, or submit with --snapshot"
             )
-
-    def checked_get_code(self: Any, fullname: str) -> Any:
-        check(self.path)
-        return get_code(self, fullname)
-
-    SourceFileLoader.get_code = checked_get_code  # type: ignore[method-assign]
-    if os.path.isfile(sys.argv[0]):
-        check(sys.argv[0])
+        try:
+            with open(os.path.join(os.environ["FIREFLY_STATUS"], "code-digests"), "a+b") as record:
+                record.seek(0)
+                if digest.encode() not in record.read().split():
+                    record.write(f"{digest}\n".encode())
+        except (KeyError, OSError):
+            # Without a checksum, a restart goes by the change time alone.
+            pass
 
 
 def _fail(message: str) -> None:
@@ -145,3 +197,8 @@ def _fail(message: str) -> None:
             json.dump({"message": message}, file)
     finally:
         os._exit(_EXIT_CANNOT_RUN)
+
+
+# `check-uv.sh` runs this file with the Python of the environment into which uv is about to install the snapshot.
+if __name__ == "__main__" and (_snapshot := _Snapshot.of_job()) and (_refusal := _snapshot.refusal(sys.prefix)):
+    _fail(_refusal)

@@ -1,8 +1,11 @@
 // Adds the probe to PYTHONPATH inside a starting Python, so that scripts never see it there. sitecustomize.py then
 // restores the variable. In a shell, the library hides its own entry in LD_PRELOAD, and adds it again for each command.
 //
+// It also reaches two programs that have no hooks of their own: uv in a code snapshot, and a preempted Bash script.
+//
 // It is linked against nothing, so that it loads with every version of glibc and with musl.
 
+#include <signal.h>
 #include <stddef.h>
 #include <sys/syscall.h>
 
@@ -11,9 +14,13 @@ WEAK extern char **environ, *program_invocation_name, *program_invocation_short_
 WEAK int Py_IsInitialized(void), access(const char *, int), setenv(const char *, const char *, int);
 WEAK int execvpe(const char *, char *const[], char *const[]), strncmp(const char *, const char *, size_t);
 WEAK char *stpcpy(char *, const char *), *strstr(const char *, const char *);
+WEAK const char *gnu_get_libc_version(void);
 WEAK size_t strlen(const char *);
 WEAK long syscall(long, ...);
-WEAK void *dlsym(void *, const char *);
+WEAK void *dlsym(void *, const char *), *malloc(size_t), _exit(int);
+WEAK int fork(void), waitpid(int, int *, int), sigaction(int, const struct sigaction *, struct sigaction *);
+// Bash exports the commands of its traps. The values 0 and 1 mean that a signal has its default action, or is ignored.
+WEAK extern char *trap_list[];
 
 #define RTLD_NEXT ((void *)-1)
 #define DIRECTORY "/firefly-probe"
@@ -71,7 +78,26 @@ static int skips_sitecustomize(void) {
     return 0;
 }
 
-__attribute__((constructor)) static void add_probe(void) {
+// The shim sends SIGSTKFLT just before SIGTERM, while the shell is stopped (`agent/src/shim/traps.rs`).
+static void exit_after_trap(int number) {
+    static const char EXIT[] = "\nexit 143";
+    char *old = trap_list[SIGTERM], *new = (size_t)old > 1 ? malloc(strlen(old) + sizeof EXIT) : NULL;
+    if (new) stpcpy(stpcpy(new, old), EXIT), trap_list[SIGTERM] = new;
+}
+
+// Ends this uv if `check-uv.sh` refuses its arguments.
+static void check_uv(int count, char **arguments) {
+    char script[MAX_PATH + sizeof "/check-uv.sh"], *command[count + 2];
+    stpcpy(stpcpy(script, directory), "/check-uv.sh");
+    command[0] = "sh", command[1] = script;
+    for (int at = 1; at <= count; at++) command[at + 1] = arguments[at];
+    int status = 0, child = fork();
+    if (!child) syscall(SYS_execve, "/bin/sh", command, environ), _exit(0);
+    if (child > 0 && waitpid(child, &status, 0) == child && status) _exit(126);
+}
+
+// Only glibc passes the arguments. uv's build for musl is static, and loads no library.
+__attribute__((constructor)) static void add_probe(int count, char **arguments) {
     if (!strlen) return;
     if (dlsym) next_execve = dlsym(RTLD_NEXT, "execve"), next_execvp = dlsym(RTLD_NEXT, "execvp");
     if (dlsym) next_posix_spawn = dlsym(RTLD_NEXT, "posix_spawn");
@@ -86,7 +112,11 @@ __attribute__((constructor)) static void add_probe(void) {
     int is_in_path = own && !strncmp(own, directory, end - start);
     for (size_t at = 0; name && at < sizeof SHELLS / sizeof *SHELLS; at++)
         is_shell |= !strncmp(name, SHELLS[at], sizeof *SHELLS);
+    int is_in_snapshot = value_of("FIREFLY_CODE_COPY=", environ) && gnu_get_libc_version;
+    if (is_in_snapshot && name && !strncmp(name, "uv", sizeof "uv")) check_uv(count, arguments);
     if (is_shell) {
+        static const struct sigaction ON_PREEMPTION = {.sa_handler = exit_after_trap, .sa_flags = SA_RESTART};
+        if (trap_list) sigaction(SIGSTKFLT, &ON_PREEMPTION, NULL);
         if (is_in_path) remove_entry("PYTHONPATH=", own, own + (end - start));
         remove_entry("LD_PRELOAD=", start, end + strlen(LIBRARY));
     } else if (Py_IsInitialized && !is_in_path && !value_of("FIREFLY_PROBE=0", environ) && !skips_sitecustomize()) {

@@ -7,7 +7,7 @@ import os
 import sys
 
 _DIRECTORY = os.path.dirname(os.path.abspath(__file__))
-# The two times of `_firefly_code.install`, and 0 if the job wants only those guards and no probe.
+# The settings of `_firefly_code`. The third is 0 if the job wants only those guards and no probe.
 _CODE_CHECK = os.environ.get("FIREFLY_CODE_CHECK", "").split(",")
 
 
@@ -76,7 +76,7 @@ class _ImportWatcher:
 
 
 def _watch_imports():
-    is_wanted = os.environ.get("FIREFLY_TRACE") and os.environ.get("FIREFLY_PROBE") != "0" and _CODE_CHECK[2:] != ["0"]
+    is_wanted = os.environ.get("FIREFLY_TRACE") and os.environ.get("FIREFLY_PROBE") != "0" and "0" not in _CODE_CHECK[2:3]
     # A job that was submitted from another job may have two copies of the probe on its path.
     is_installed = any(hasattr(finder, "is_firefly_probe") for finder in sys.meta_path)
     if is_wanted and not is_installed and sys.hexversion >= 0x03080000:
@@ -84,8 +84,8 @@ def _watch_imports():
 
 
 def _guard_code():
-    if len(_CODE_CHECK) == 3 and sys.hexversion >= 0x03080000 and "_firefly_code" not in sys.modules:
-        __import__("_firefly_code").install(int(_CODE_CHECK[0]), int(_CODE_CHECK[1]))
+    if len(_CODE_CHECK) == 4 and sys.hexversion >= 0x03080000 and "_firefly_code" not in sys.modules:
+        __import__("_firefly_code").install()
 
 
 def _restore_variable():

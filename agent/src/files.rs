@@ -363,6 +363,9 @@ pub(crate) struct Status {
     pub(crate) preempt_signal: u32,
     #[serde(default)]
     pub(crate) uses_control: bool,
+    /// A preemption has been requested, and the rank uses its control directory without `firefly.job`.
+    #[serde(default)]
+    pub(crate) may_have_seen_request: bool,
     /// These three are as in `RankReport`.
     #[serde(default)]
     pub(crate) storage_fault: String,
@@ -370,22 +373,15 @@ pub(crate) struct Status {
     pub(crate) network_fault: String,
     #[serde(default)]
     pub(crate) has_unsent_writes: bool,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) failed_step: Option<FailedStep>,
+    /// These two are as in `RankReport`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) steps: Vec<firefly_proto::scheduler::StepRecord>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) code_digests: Vec<u32>,
 }
 
-/// The step of a batch script with the worst result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FailedStep {
-    pub(crate) step: u64,
-    /// The exit code, or 128 plus the signal number.
-    pub(crate) code: i32,
-}
-
-impl FailedStep {
-    /// The file in the status directory through which the hub tells the shim.
-    pub(crate) const FILE: &str = "failed-step.json";
-}
+/// The file in the status directory through which the hub tells the shim of the job's steps.
+pub(crate) const STEPS_FILE: &str = "steps.json";
 
 /// Holds root's lease and the directories that its ranks use. Every user can reach it, and it needs no disk space.
 pub(crate) const OUTSIDE: &str = "/run/firefly-jobs";

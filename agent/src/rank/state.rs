@@ -132,7 +132,7 @@ impl Rank {
             saved_step: self.said.saved.as_ref().map(|(step, _)| *step),
             saved_path: self.said.saved.as_ref().map(|(_, path)| path.clone()).unwrap_or_default(),
             suspend: match self.said.suspend {
-                Phase::None if status.preempt_signal == 0 => String::new(),
+                Phase::None if status.preempt_signal == 0 && !status.may_have_seen_request => String::new(),
                 Phase::None | Phase::Received => "received".into(),
                 Phase::Saved => "saved".into(),
             },
@@ -145,9 +145,8 @@ impl Rank {
             network_fault: status.network_fault.clone(),
             has_unsent_writes: status.has_unsent_writes,
             out_of_memory: status.out_of_memory,
-            failed_step: status
-                .failed_step
-                .map(|failed| wire::FailedStep { step: failed.step, exit_code: failed.code }),
+            steps: status.steps.clone(),
+            code_digests: status.code_digests.clone(),
             used: (status.most_memory_bytes > 0).then_some(wire::Used {
                 cpu_ms: status.cpu_ms,
                 memory_bytes: 0,

@@ -5,8 +5,8 @@
 //! So its exit is held, and they get SIGTERM before they can see it. The innermost caller comes first.
 
 use super::children::Exit;
-use super::exit_hold;
-use crate::signalling::{Kind, Member, Tree, is_running};
+use super::{exit_hold, traps};
+use crate::signalling::{Evidence, Kind, Member, Tree, is_running};
 use crate::sys::{self, Process};
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,12 +14,20 @@ use std::time::{Duration, Instant};
 
 /// The wait for the rest of a pipeline. It never exits if the shell itself writes to it.
 const FILTER_TIMEOUT: Duration = Duration::from_secs(2);
+/// A caller that has done nothing for this long has finished its handler for SIGTERM.
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The exit code with which a program says that it has saved for a preemption.
+const SAVED: Exit = (Some(85), None);
 const SUCCESS: Exit = (Some(0), None);
 
 #[derive(Default)]
 struct Caller {
     /// A shell or make, which does nothing for its children and can therefore be stopped.
     is_passive: bool,
+    is_shell: bool,
+    /// It is a program that may continue after SIGTERM.
+    has_handler: bool,
+    handler: Option<RunningHandler>,
     is_stopped: bool,
     /// Its launcher would kill the programs on other nodes if it died, so it stays stopped until the rank is ended.
     must_survive: bool,
@@ -27,7 +35,34 @@ struct Caller {
     awaited: BTreeMap<Process, bool>,
     /// Its children that read from a pipeline, such as `tee`.
     filters: Vec<Process>,
+    /// The shells among them, which have next commands of their own. Their children are in `filters` too.
+    filter_shells: Vec<Process>,
     idle_since: Option<Instant>,
+}
+
+/// A caller's handler for SIGTERM. It counts as active while the caller uses the CPU, or has a new descendant.
+struct RunningHandler {
+    family: BTreeSet<u32>,
+    cpu_ms: u64,
+    active: Instant,
+}
+
+impl Caller {
+    /// Sends SIGTERM once, while the program's exit is still held. Returns whether the caller has exited, or has
+    /// returned to its wait for that program.
+    fn has_run_handler(&mut self, process: Process) -> bool {
+        let pid = process.pid.cast_unsigned();
+        let family = BTreeSet::from_iter(sys::descendants(pid).into_iter().chain([pid]));
+        let (cpu_ms, _) = sys::used_below(0, &[pid]);
+        let handler = self.handler.get_or_insert_with(|| {
+            sys::signal(process, Signal::TERM);
+            RunningHandler { family: family.clone(), cpu_ms, active: Instant::now() }
+        });
+        if std::mem::replace(&mut handler.cpu_ms, cpu_ms) != cpu_ms || !family.is_subset(&handler.family) {
+            handler.active = Instant::now();
+        }
+        !is_running(process) || handler.active.elapsed() >= HANDLER_TIMEOUT
+    }
 }
 
 #[derive(Default)]
@@ -45,6 +80,10 @@ pub(super) struct Callers {
     /// The first failure among the programs and their launchers, or else their success.
     exit: Option<Exit>,
     has_terminated: bool,
+    /// The programs that are held at an exit with the code for a preemption, and whose callers are not watched yet.
+    pub(super) saved: Vec<i32>,
+    /// A script was ended without its trap, and the user has not been told yet.
+    pub(super) has_skipped_trap: bool,
 }
 
 impl Callers {
@@ -73,16 +112,27 @@ impl Callers {
                 continue;
             }
             let caller = self.callers.entry(member.process).or_default();
-            caller.is_passive = is_passive;
+            (caller.is_passive, caller.is_shell) = (is_passive, member.kind == Kind::Shell);
             caller.must_survive = is_passive && has_peers && path[at..].iter().any(|above| above.is_mpi());
             caller.awaited.extend(path[..at].iter().map(|m| (m.process, m.parent == member.process.pid)));
-            caller.filters = tree.filters(member);
-            let child = path[at - 1].process;
-            if !self.traced.contains(&child) && exit_hold::attach(child.pid) {
-                self.traced.insert(child);
-            }
+            caller.has_handler =
+                member.kind == Kind::Other && member.catches(Signal::TERM, Evidence::Specific);
+            let mut filters = tree.filters(member);
+            filters.retain(|filter| filter.process != path[at - 1].process);
+            let shells = || filters.iter().copied().filter(|filter| filter.kind == Kind::Shell);
+            caller.filter_shells = shells().map(|shell| shell.process).collect();
+            let below = shells().flat_map(|shell| tree.descendants(shell));
+            caller.filters = filters.iter().copied().chain(below).map(|filter| filter.process).collect();
+            self.trace(path[at - 1].process);
         }
         self.stop_exposed();
+    }
+
+    /// Makes a process stop at its exit.
+    pub(super) fn trace(&mut self, process: Process) {
+        if !self.traced.contains(&process) && exit_hold::attach(process.pid) {
+            self.traced.insert(process);
+        }
     }
 
     /// Stops the shells that could otherwise see the exit of a child.
@@ -94,13 +144,24 @@ impl Callers {
                 caller.is_stopped = true;
                 sys::signal(*process, Signal::STOP);
             }
+            // The held program still has the pipe open, so these cannot have seen the end of their input.
+            let is_held = |(other, is_child): (&Process, &bool)| *is_child && self.held.contains(&other.pid);
+            if caller.is_stopped && caller.awaited.iter().any(is_held) {
+                caller.filter_shells.drain(..).for_each(|shell| sys::signal(shell, Signal::TERM));
+            }
         }
     }
 
     /// Records that a traced process is held at its exit.
     pub(super) fn note_exit(&mut self, pid: i32, exit: Exit) {
         self.held.insert(pid);
-        if self.exit.is_none_or(|first| first == SUCCESS) && !is_termination(exit) {
+        self.saved.extend((exit == SAVED).then_some(pid));
+        let is_awaited =
+            self.callers.values().flat_map(|caller| caller.awaited.keys()).any(|other| other.pid == pid);
+        if (is_awaited || exit == SAVED)
+            && self.exit.is_none_or(|first| first == SUCCESS)
+            && !is_termination(exit)
+        {
             self.exit = Some(exit);
         }
     }
@@ -115,19 +176,29 @@ impl Callers {
         self.stop_exposed();
         let has_exited = |process: &Process| self.held.contains(&process.pid) || !is_running(*process);
         let are_programs_over = !self.is_interrupted || self.programs.iter().all(has_exited);
-        let is_due = |_: &Process, caller: &mut Caller| {
+        let is_due = |process: &Process, caller: &mut Caller| {
             if !are_programs_over || !caller.awaited.keys().all(has_exited) {
                 return false;
+            }
+            if self.is_interrupted && caller.has_handler {
+                return caller.has_run_handler(*process);
             }
             let is_late = caller.idle_since.get_or_insert_with(Instant::now).elapsed() >= FILTER_TIMEOUT;
             let is_drained = !caller.is_stopped || is_late || caller.filters.iter().all(has_exited);
             !self.is_interrupted || (is_drained && !caller.must_survive)
         };
-        for (process, _) in self.callers.extract_if(.., is_due) {
+        for (process, caller) in self.callers.extract_if(.., is_due) {
             if self.is_interrupted && is_running(process) {
-                [Signal::TERM, Signal::CONT].into_iter().for_each(|signal| sys::signal(process, signal));
+                match caller.is_shell {
+                    true => self.has_skipped_trap |= traps::terminate(process),
+                    false => {
+                        sys::signal(process, if caller.has_handler { Signal::KILL } else { Signal::TERM })
+                    }
+                }
+                sys::signal(process, Signal::CONT);
                 self.has_terminated = true;
             }
+            self.has_terminated |= caller.handler.is_some();
         }
         let running = || self.callers.values().filter(|caller| self.is_interrupted && !caller.is_stopped);
         let is_watched = |pid: &i32| {
@@ -146,10 +217,14 @@ impl Callers {
 
     /// The exit to report for a rank whose command has ended with `exit`. That of a terminated script says nothing.
     pub(super) fn reported_exit(&self, exit: Exit) -> Exit {
-        self.exit.filter(|_| self.has_terminated && is_termination(exit)).unwrap_or(exit)
+        let is_ours = is_termination(exit)
+            || exit == (None, Some(libc::SIGKILL))
+            || exit.0 == Some(128 + libc::SIGKILL);
+        self.exit.filter(|_| self.has_terminated && is_ours).unwrap_or(exit)
     }
 }
 
 fn is_termination(exit: Exit) -> bool {
-    exit == (None, Some(libc::SIGTERM)) || exit == (Some(128 + libc::SIGTERM), None)
+    let is_by = |signal: i32| exit == (None, Some(signal)) || exit == (Some(128 + signal), None);
+    is_by(libc::SIGTERM) || is_by(traps::UNTRAPPED.as_raw())
 }

@@ -1,7 +1,9 @@
 //! The code that a rank runs: its snapshot, and the refusal to restart with edited code.
 //!
-//! The shim checks only the files that the command names. `agent/probe/_firefly_code.py` covers Python's imports.
+//! `code_files` covers the files that the command and its scripts name, and `agent/probe/_firefly_code.py` covers
+//! Python's imports. Both record checksums in rank 0, which the scheduler gives to the next attempt.
 
+use super::code_files::CodeCheck;
 use super::path_helper::Request;
 use crate::files::Prepare;
 use scheduler_job::mount_points;
@@ -13,6 +15,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const ALLOW_CHANGES: &str = "FIREFLY_ALLOW_CODE_CHANGES";
 /// File times come from a coarse clock, so a file that the command writes can seem this much older than the command.
 const FILE_CLOCK_LAG: Duration = Duration::from_millis(20);
+
+/// The file in the status directory to which Python appends checksums.
+pub(super) const DIGESTS_FILE: &str = "code-digests";
+/// The scheduler stores them. Beyond this number, a file counts as edited if its change time is new.
+const MAX_DIGESTS: usize = 1_024;
 
 /// Makes the job's snapshot, which was `found` there, its working directory.
 pub(super) fn use_snapshot(prepare: &mut Prepare, found: Option<PathBuf>) -> Result<(), String> {
@@ -39,17 +46,31 @@ pub(super) fn use_snapshot(prepare: &mut Prepare, found: Option<PathBuf>) -> Res
     Ok(())
 }
 
-/// The time since which the job's code must be unchanged, if this is a restart.
-fn unchanged_since_ms(prepare: &Prepare) -> Option<u64> {
+pub(super) fn parse_digests(text: &str) -> Vec<u32> {
+    text.split_whitespace().filter_map(|word| word.parse().ok()).collect()
+}
+
+pub(super) fn add_digests(known: &mut Vec<u32>, new: Vec<u32>) {
+    for digest in new {
+        if let (Err(at), true) = (known.binary_search(&digest), known.len() < MAX_DIGESTS) {
+            known.insert(at, digest);
+        }
+    }
+}
+
+/// If this is a restart: the time since which the job's code must be unchanged, and the checksums of earlier attempts.
+fn earlier_code(prepare: &Prepare) -> Option<(u64, &str)> {
     let is_allowed = prepare.env.get(ALLOW_CHANGES).is_some_and(|value| value == "1");
-    prepare.env.get(CODE_CHECK).filter(|_| !is_allowed)?.parse().ok()
+    let (since_ms, digests) = prepare.env.get(CODE_CHECK).filter(|_| !is_allowed)?.split_once(',')?;
+    Some((since_ms.parse().ok()?, digests))
 }
 
 /// Whether the rank's Python processes need the guards of their imports.
 pub(super) fn needs_guards(prepare: &Prepare) -> bool {
     !prepare.snapshot.is_empty()
         || prepare.env.contains_key(CODE_COPY)
-        || unchanged_since_ms(prepare).is_some()
+        || earlier_code(prepare).is_some()
+        || (prepare.probe && prepare.rank == 0)
 }
 
 /// Drops the snapshot of a submitting job, unless this job runs in it too.
@@ -64,40 +85,31 @@ pub(super) fn forget_foreign_snapshot(prepare: &mut Prepare) {
 pub(super) fn start_guards(prepare: &mut Prepare) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let until = now.saturating_sub(FILE_CLOCK_LAG).as_millis();
-    let since = unchanged_since_ms(prepare).map_or(until, u128::from);
+    let (since, digests) =
+        earlier_code(prepare).map_or((until, ""), |(since, digests)| (since.into(), digests));
+    let settings = format!("{since},{until},{},{digests}", u8::from(prepare.probe));
     match needs_guards(prepare) {
-        true => prepare.env.insert(CODE_CHECK.into(), format!("{since},{until},{}", u8::from(prepare.probe))),
+        true => prepare.env.insert(CODE_CHECK.into(), settings),
         false => prepare.env.remove(CODE_CHECK),
     };
 }
 
-/// The program, the first script, and the configuration files that a command names.
-fn code_files(command: &[String]) -> impl Iterator<Item = &str> {
-    let ends_with = |word: &str, suffixes: &[&str]| suffixes.iter().any(|suffix| word.ends_with(suffix));
-    let words = || command.iter().map(String::as_str);
-    // An installed program, such as an interpreter, has another age on each node.
-    let program = words().next().filter(|word| word.contains('/') && !word.contains("/bin/"));
-    let values = words().filter_map(|word| word.rsplit('=').next());
-    let settings = values.filter(move |word| ends_with(word, &[".yaml", ".yml", ".toml"]));
-    let script = words().find(|word| ends_with(word, &[".py", ".sh"]));
-    program.into_iter().chain(script).chain(settings).filter(|word| !word.contains(char::is_whitespace))
-}
-
-/// The search for a file of the command that has changed, if this is a restart.
-pub(super) fn change_request(prepare: &Prepare) -> Option<Request> {
-    let since_ms = unchanged_since_ms(prepare).filter(|_| prepare.rank == 0)?;
-    let (directory, mounts) = (Path::new(&prepare.working_directory), mount_points(&prepare.mount_source));
-    let is_pinned = |path: &Path| {
-        let mut on_fs3 = mounts.iter().filter_map(|mount| path.strip_prefix(mount).ok());
-        on_fs3.any(|path| prepare.pins.iter().any(|pin| Path::new("/").join(path).starts_with(&pin.path)))
+/// The check of the files that the command names. Only rank 0 makes it.
+pub(super) fn check_request(prepare: &Prepare) -> Option<Request> {
+    let (since_ms, digests) = earlier_code(prepare).unzip();
+    let mounts = mount_points(&prepare.mount_source);
+    let on_mounts =
+        |path: &str| Vec::from_iter(mounts.iter().map(|mount| mount.join(path.trim_start_matches('/'))));
+    let check = CodeCheck {
+        files: super::code_files::of_command(&prepare.command),
+        directory: prepare.snapshot.is_empty().then(|| prepare.working_directory.clone().into()),
+        is_in_container: prepare.container.is_some(),
+        pinned: prepare.pins.iter().flat_map(|pin| on_mounts(&pin.path)).collect(),
+        since_ms,
+        digests: parse_digests(digests.unwrap_or_default()),
     };
-    // An absolute path in a container may name another file than on the host.
-    let is_on_host = |path: &Path| prepare.container.is_none() || path.starts_with(directory);
-    let live =
-        code_files(&prepare.command).filter(|file| prepare.snapshot.is_empty() || file.starts_with('/'));
-    let paths = live.map(|file| directory.join(file)).filter(|path| is_on_host(path) && !is_pinned(path));
-    let paths = Vec::from_iter(paths);
-    (!paths.is_empty()).then_some(Request::FindChanged { paths, since_ms })
+    let has_work = !check.files.is_empty() || !check.digests.is_empty();
+    (prepare.rank == 0 && has_work).then_some(Request::CheckCode(check))
 }
 
 pub(super) fn change_message(prepare: &Prepare, path: &Path) -> String {

@@ -1,8 +1,9 @@
 //! The waits between the end of a rank's command and its report: for killed processes, and for fs3.
 
 use super::children::{self, Exit};
-use super::{Shim, TICK, obstacle};
+use super::{Shim, TICK, obstacle, poll_for};
 use crate::check_result::clean;
+use crate::signalling::Tree;
 use crate::sys;
 use crate::worker::{Progress, Task};
 use std::time::{Duration, Instant};
@@ -11,6 +12,8 @@ use std::time::{Duration, Instant};
 const OBSTACLE_INTERVAL: Duration = Duration::from_secs(3);
 /// A shorter wait for fs3 is not worth a message.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
+/// A process that reads from a pipe may ignore the end of its input.
+const FILTER_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// `EX_IOERR` of sysexits.h: the command has succeeded, but its output is incomplete.
 const EXIT_OUTPUT_LOST: i32 = 74;
@@ -39,6 +42,35 @@ impl Shim {
         self.status.detail = found.unwrap_or_default();
         let _ = self.publish();
         !self.status.detail.is_empty()
+    }
+
+    /// Lets the filters of a command that has exited pass on the rest of its output, as after `exec > >(gzip)`.
+    pub(super) fn await_filters(&mut self) {
+        self.has_command_exited = true;
+        let (since, mut log_end, mut progress) = (Instant::now(), self.streams.log_end(), Instant::now());
+        while self.deadline.is_none()
+            && !sys::children().is_empty()
+            && Tree::read(self.status.shim.pid, None, &self.sessions.interactive)
+                .has_draining_filter(self.input_pipe)
+        {
+            // A slow reader holds the filter up, and a filter that writes is not stuck.
+            if std::mem::replace(&mut log_end, self.streams.log_end()) != log_end
+                || self.streams.awaits_reader()
+            {
+                progress = Instant::now();
+            }
+            if progress.elapsed() > FILTER_TIMEOUT {
+                self.streams.announce("ff: warning: killing a process that has outlived the command; any output that it still holds is lost");
+                break;
+            }
+            self.serve_sessions();
+            self.streams.pump();
+            let _ = poll_for(
+                self.streams.descriptors().collect(),
+                (since.elapsed() / 4).clamp(MIN_POLL_INTERVAL, TICK),
+            );
+            self.check_stop();
+        }
     }
 
     /// Kills the processes that have outlived the command. Those behind a lock can still change files when they get it, so

@@ -46,6 +46,7 @@ pub(super) struct JobPaths {
     deadline: Option<Instant>,
     /// The error of [`Self::poll`] is that a file system does not respond.
     pub(super) has_timed_out: bool,
+    pub(super) code_digests: Vec<u32>,
 }
 
 impl JobPaths {
@@ -54,7 +55,14 @@ impl JobPaths {
         let all: Vec<_> = pending.iter().map(|(_, request)| request).collect();
         let helper = (!all.is_empty()).then(|| PathHelper::start(user.as_ref(), &all)).transpose();
         let helper = helper.map_err(|error| format!("cannot open the job's files: {error}"))?;
-        Ok(Self { helper, pending, user, deadline: Some(Instant::now() + TIMEOUT), has_timed_out: false })
+        Ok(Self {
+            helper,
+            pending,
+            user,
+            deadline: Some(Instant::now() + TIMEOUT),
+            has_timed_out: false,
+            code_digests: Vec::new(),
+        })
     }
 
     pub(super) fn socket(&self) -> Option<BorrowedFd<'_>> {
@@ -93,7 +101,7 @@ impl JobPaths {
     }
 
     fn apply(
-        &self,
+        &mut self,
         purpose: Purpose,
         request: &Request,
         answer: Answer,
@@ -127,9 +135,12 @@ impl JobPaths {
                 code::use_snapshot(prepare, answer.ok().map(|(index, _)| path_of(request, index)))?
             }
             Purpose::ChangedCode => {
-                if let Ok((index, _)) = answer {
-                    return Err(code::change_message(prepare, &path_of(request, index)));
-                }
+                let result = answer.and_then(|(_, file)| {
+                    let file = std::io::BufReader::new(file.ok_or(rustix::io::Errno::MFILE)?);
+                    Ok(serde_json::from_reader::<_, Result<Vec<u32>, PathBuf>>(file)?)
+                });
+                let result = result.map_err(|error| format!("cannot check the job's code: {error}"))?;
+                self.code_digests = result.map_err(|path| code::change_message(prepare, &path))?;
             }
             // Without the submitter's directory, commands find the machine's cluster by themselves.
             Purpose::ClusterDirectory if answer.is_err() => drop(prepare.env.remove(STATE)),
@@ -160,7 +171,7 @@ fn requests(prepare: &Prepare) -> VecDeque<(Purpose, Request)> {
         let paths = roots.map(|root| root.join(&prepare.snapshot));
         requests.push_back((Purpose::Snapshot, Request::Find(paths.collect())));
     }
-    requests.extend(code::change_request(prepare).map(|request| (Purpose::ChangedCode, request)));
+    requests.extend(code::check_request(prepare).map(|request| (Purpose::ChangedCode, request)));
     if let Some(dir) = prepare.env.get(STATE) {
         requests
             .push_back((Purpose::ClusterDirectory, Request::Find(vec![Path::new(dir).join("cluster.toml")])));
@@ -171,8 +182,9 @@ fn requests(prepare: &Prepare) -> VecDeque<(Purpose, Request)> {
 fn path_of(request: &Request, index: usize) -> PathBuf {
     match request {
         Request::Output { path, .. } => path.clone(),
-        Request::Find(paths) | Request::FindChanged { paths, .. } => {
-            paths.get(index).cloned().unwrap_or_default()
+        Request::Find(paths) => paths.get(index).cloned().unwrap_or_default(),
+        Request::CheckCode(check) => {
+            check.directory.clone().unwrap_or_default().join(check.files.first().map_or("", String::as_str))
         }
     }
 }

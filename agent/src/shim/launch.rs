@@ -7,15 +7,17 @@ use super::meter::IoMeter;
 use super::spawn::{self, Failure, Spawned};
 use super::streams::Output;
 use crate::cgroup::{self, RankCgroup};
+use crate::check_result::clean;
 use crate::container::{Namespace, PinNamespace};
-use crate::files::{self, FailedStep, Prepare, Start};
+use crate::files::{self, Prepare, Start};
 use crate::gpu::numa::Binding;
 use crate::secrets::Secrets;
 use crate::{memory_checkpoints, oom, sys, user};
+use firefly_proto::scheduler::StepRecord;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use scheduler_job::BatchCommand;
-use scheduler_job::steps::Settings;
+use scheduler_job::steps::{Settings, records};
 use scheduler_job::tasks::{RENDEZVOUS_VARIABLES, select_torch_variables};
 use scheduler_job::variables::{HOSTS, REPEATED, SECRET_NAMES, SETTINGS, STEPS, TASK_COUNT, UNSET_VARIABLES};
 use std::collections::BTreeMap;
@@ -118,6 +120,7 @@ pub(crate) fn environment(prepare: &Prepare, start: &Start, dir: &Path) -> BTree
             master_address: start.master_address.clone(),
             exported: exported(prepare),
             has_task_count: prepare.env.contains_key(TASK_COUNT),
+            has_tasks_per_node: prepare.env.contains_key("SLURM_NTASKS_PER_NODE"),
         };
         env.insert(HOSTS.to_owned(), start.hosts.join(","));
         env.insert(SETTINGS.to_owned(), serde_json::to_string(&settings).unwrap_or_default());
@@ -222,7 +225,7 @@ pub(super) fn spawn(
     if let Some((namespace, container)) = container {
         command = namespace.wrap(command, container);
     }
-    command.env_clear().envs(&env);
+    command.env_clear().envs(scheduler_job::variables::for_process(&env));
     let no_terminal = |e: std::io::Error| fail(126, format!("cannot open a terminal: {e}"));
     let uid = credentials.as_ref().map(|who| who.uid);
     let terminal =
@@ -335,9 +338,18 @@ pub(crate) fn error_in(path: &Path) -> Option<String> {
     message.lines().next().map(str::to_owned)
 }
 
-/// The worst result among the steps of a batch script, as its hub has recorded it.
-pub(super) fn failed_step(dir: &Path) -> Option<FailedStep> {
-    serde_json::from_str(&read_rank_file(&files::of_user(dir).join("status").join(FailedStep::FILE))?).ok()
+/// The steps of a batch script, as its hub has recorded them. The job can write that file, so the limits apply again.
+pub(super) fn steps(dir: &Path, mask: impl Fn(&str) -> String) -> Vec<StepRecord> {
+    let text = read_status_file(dir, files::STEPS_FILE).unwrap_or_default();
+    let mut steps = Vec::new();
+    for step in serde_json::from_str::<Vec<StepRecord>>(&text).unwrap_or_default() {
+        records::add(&mut steps, StepRecord { name: clean(&mask(&step.name)), ..step });
+    }
+    steps
+}
+
+pub(super) fn read_status_file(dir: &Path, name: &str) -> Option<String> {
+    read_rank_file(&files::of_user(dir).join("status").join(name))
 }
 
 fn read_rank_file(path: &Path) -> Option<String> {

@@ -6,6 +6,7 @@ mod attachment;
 mod callers;
 mod children;
 mod code;
+mod code_files;
 mod control_link;
 mod ear;
 mod ending;
@@ -35,6 +36,7 @@ mod streams;
 mod suspension;
 mod termination;
 mod time_warning;
+mod traps;
 mod unsent;
 
 use crate::cgroup::RankCgroup;
@@ -161,6 +163,7 @@ struct Shim {
     pinning: Option<PendingPins>,
     /// When their mounts were last checked.
     pins_checked: Instant,
+    digests_collected: Instant,
     /// The rank's container, while it is being built and afterwards.
     building: Option<Pending>,
     namespace: Option<Namespace>,
@@ -174,6 +177,8 @@ struct Shim {
     callers: Callers,
     meter: Option<IoMeter>,
     feed: Option<input::InputForwarder>,
+    /// The inode of the command's standard input, if that is a pipe.
+    input_pipe: Option<u64>,
     /// When the rank must be gone.
     deadline: Option<Instant>,
     flush_deadline: Option<Instant>,
@@ -244,6 +249,7 @@ impl Shim {
             claims: Vec::new(),
             pinning: None,
             pins_checked: Instant::now(),
+            digests_collected: Instant::now(),
             building: None,
             namespace: None,
             sessions: Sessions::open(dir),
@@ -253,6 +259,7 @@ impl Shim {
             control_link: None,
             meter: None,
             feed: None,
+            input_pipe: None,
             deadline: None,
             flush_deadline: None,
             warning: None,
@@ -330,6 +337,9 @@ impl Shim {
             }
             if self.status.state == State::Running {
                 self.check_preemption();
+                if self.digests_collected.elapsed() >= TICK {
+                    self.collect_code_digests();
+                }
                 // A failure must not end a running rank, and the next turn tries again.
                 let _ = self.publish();
             }
@@ -347,6 +357,9 @@ impl Shim {
             }
             if let Some(exit) = exit.filter(|_| !self.waits_for_descendants()) {
                 self.status.exit_boot_ns = u64::try_from(sys::boottime().as_nanos()).unwrap_or(0);
+                if exit == (Some(0), None) {
+                    self.await_filters();
+                }
                 self.end_descendants();
                 self.check_layers(true);
                 let exit = self.complete_output(exit);
@@ -410,6 +423,7 @@ impl Shim {
             if progress != Progress::Done {
                 return Ok(progress);
             }
+            code::add_digests(&mut self.status.code_digests, std::mem::take(&mut paths.code_digests));
             self.paths = None;
             match self.prepare.pins.is_empty() {
                 true => self.start_container()?,
@@ -461,6 +475,16 @@ impl Shim {
     /// Keeps the containers' writable layers within the node's disk, and reports their warnings.
     fn check_layers(&mut self, is_last: bool) {
         self.sessions.bases.check(is_last).iter().for_each(|warning| self.streams.announce(warning));
+    }
+
+    /// Takes the checksums of the modules that the Pythons of rank 0 have imported.
+    fn collect_code_digests(&mut self) {
+        self.digests_collected = Instant::now();
+        if self.prepare.rank == 0
+            && let Some(text) = launch::read_status_file(&self.dir, code::DIGESTS_FILE)
+        {
+            code::add_digests(&mut self.status.code_digests, code::parse_digests(&text));
+        }
     }
 
     fn check_idle(&mut self) {
@@ -551,6 +575,8 @@ impl Shim {
                 self.control_link = child.control_link;
                 self.streams.connect(child.output, &self.prepare, &self.env)?;
                 let terminal = self.prepare.terminal.is_some();
+                self.input_pipe =
+                    child.input.as_ref().and_then(|fd| rustix::fs::fstat(fd).ok()).map(|pipe| pipe.st_ino);
                 self.feed =
                     child.input.map(|fd| input::InputForwarder::new(&self.dir, fd, terminal)).transpose()?;
                 Ok(true)
@@ -685,7 +711,8 @@ impl Shim {
             self.write_notice(slurm::out_of_memory_notice(&self.prepare, reason));
         }
         let error = launch::error_file(&self.dir);
-        self.status.failed_step = launch::failed_step(&self.dir);
+        self.status.steps = launch::steps(&self.dir, |name| self.streams.mask(name));
+        self.collect_code_digests();
         self.probe.iter().flatten().for_each(|dir| delivery::release(dir));
         self.status_dir.release().iter().for_each(|warning| self.streams.announce(warning));
         self.await_reader();
@@ -730,6 +757,8 @@ impl Shim {
                 Ok(()) => return self.sync_status(),
                 Err(e) => firefly_types::eprintln!("cannot record the rank's exit status: {e}"),
             }
+            // The reserved space has no room for these.
+            (self.status.steps, self.status.code_digests) = Default::default();
             std::thread::sleep(Duration::from_millis(200));
         }
     }

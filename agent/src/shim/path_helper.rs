@@ -3,17 +3,17 @@
 //! Any of these paths may be on a hung mount. The shim only polls a socket, and can give up or be stopped meanwhile.
 //! The helper answers each request with one packet: a number, which is negative for an error, and any opened file.
 
+use super::code_files::CodeCheck;
 use crate::sys::{self, Credentials};
 use firefly_types::descriptors;
-use rustix::fs::{Mode, OFlags, fcntl_setfl};
+use rustix::fs::{MemfdFlags, Mode, OFlags, fcntl_setfl, memfd_create};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, socketpair};
 use scheduler_job::program::program;
 use serde::{Deserialize, Serialize};
-use std::fs::{File, Metadata};
-use std::io;
+use std::fs::File;
+use std::io::{self, Seek, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -30,8 +30,8 @@ pub(super) enum Request {
     Output { path: PathBuf, truncate_before: Option<Duration> },
     /// The answer is the index of the first path that exists.
     Find(Vec<PathBuf>),
-    /// The answer is the index of the first file that has changed since this Unix time.
-    FindChanged { paths: Vec<PathBuf>, since_ms: u64 },
+    /// The answer is a file with the result of [`CodeCheck::run`], as JSON.
+    CheckCode(CodeCheck),
 }
 
 pub(super) type Answer = io::Result<(usize, Option<File>)>;
@@ -103,14 +103,10 @@ impl Request {
                 Ok((0, Some(file)))
             }
             Self::Find(paths) => Ok((paths.iter().position(|path| path.exists()).ok_or(Errno::NOENT)?, None)),
-            Self::FindChanged { paths, since_ms } => {
-                // Unlike the modification time, this one also shows a file that was copied or moved into place.
-                let changed_ms =
-                    |file: Metadata| u64::try_from(file.ctime() * 1_000 + file.ctime_nsec() / 1_000_000);
-                let has_changed = |path: &PathBuf| {
-                    path.metadata().is_ok_and(|file| changed_ms(file).is_ok_and(|ms| ms > *since_ms))
-                };
-                Ok((paths.iter().position(has_changed).ok_or(Errno::NOENT)?, None))
+            Self::CheckCode(check) => {
+                let mut file = File::from(memfd_create("code-check", MemfdFlags::CLOEXEC)?);
+                file.write_all(&serde_json::to_vec(&check.run())?)?;
+                file.rewind().map(|()| (0, Some(file)))
             }
         }
     }

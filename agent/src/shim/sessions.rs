@@ -259,7 +259,11 @@ fn spawn(
 ) -> Result<Process, String> {
     let failed = |error: io::Error| format!("cannot start a process in the job: {error}");
     let mut command = program(namespace.is_some());
-    command.args(["steps", SESSION]).args(entrypoint).env_clear().envs(env);
+    command
+        .args(["steps", SESSION])
+        .args(entrypoint)
+        .env_clear()
+        .envs(scheduler_job::variables::for_process(env));
     command
         .stdin(OwnedFd::from(stream.try_clone().map_err(failed)?))
         .stdout(Stdio::null())

@@ -4,7 +4,7 @@ use super::control_link::ControlLink;
 use super::ear::Ear;
 use super::{Shim, name};
 use crate::files::{self, Suspend};
-use crate::signalling::{Member, Tree};
+use crate::signalling::{Kind, Member, Tree};
 use crate::{signals, state_file, sys};
 
 impl Shim {
@@ -36,6 +36,13 @@ impl Shim {
         for program in receivers.iter().copied().chain(polling).chain(steps) {
             self.callers.watch(&tree, program, self.prepare.nodes > 1);
         }
+        if self.status.uses_control && !tree.members.iter().any(|member| member.polls) {
+            // Any process may be the one that polls the request. It may exit without a word, below a script that succeeds.
+            self.status.may_have_seen_request = true;
+            let others =
+                tree.members.iter().filter(|member| member.process != first && member.kind != Kind::Firefly);
+            others.for_each(|member| self.callers.trace(member.process));
+        }
         let Some(signal) = signal else { return };
         self.status.preempt_signal = signal.as_raw().cast_unsigned();
         for receiver in receivers {
@@ -55,9 +62,24 @@ impl Shim {
             self.listen(false);
             self.callers.is_interrupted |= self.has_acknowledged();
         }
+        let saved = std::mem::take(&mut self.callers.saved);
+        if !saved.is_empty() {
+            self.callers.is_interrupted = true;
+            let tree =
+                Tree::read(self.status.shim.pid, self.trace_dir().as_deref(), &self.sessions.interactive);
+            for program in tree.members.iter().filter(|member| saved.contains(&member.process.pid)) {
+                self.callers.watch(&tree, program, self.prepare.nodes > 1);
+            }
+        }
         if self.callers.poll() && self.status.preempt_signal == 0 {
             // With this, the scheduler runs the job again, whatever its exit code.
             self.status.preempt_signal = libc::SIGTERM.cast_unsigned();
+        }
+        if std::mem::take(&mut self.callers.has_skipped_trap) {
+            self.streams.announce(
+                "firefly: the preempted script was ended without its TERM trap, after which it would have run its next \
+                 command; end the trap with `exit`",
+            );
         }
     }
 

@@ -42,12 +42,18 @@ impl Tree {
         let wrappers: BTreeSet<i32> = trainers().flat_map(above).collect();
         let launchers: BTreeSet<i32> = trainers().filter(catches).flat_map(above).collect();
         let has_trainers = trainers().next().is_some();
+        // A program that only waits for another one has nothing to save. Its forked workers have its command line.
+        let is_wrapper = |member: &Member| {
+            let is_other = |below: &&Member| below.kind == Kind::Other && below.command != member.command;
+            member.is_waiting && self.descendants(member).filter(is_other).any(|below| catches(&below))
+        };
         let is_candidate = |member: &&Member| match member.kind {
             Kind::Trainer => true,
             // Any other program beside a trainer may be a service that the trainer needs.
             Kind::Other if has_trainers => {
                 wrappers.contains(&member.process.pid) && !launchers.contains(&member.process.pid)
             }
+            Kind::Other if is_wrapper(member) => false,
             Kind::Other => self.ancestors(member).all(|ancestor| ancestor.kind != Kind::LoaderWorker),
             _ => false,
         };

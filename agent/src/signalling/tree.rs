@@ -80,6 +80,8 @@ pub(crate) struct Member {
     pub(crate) library_signal: Option<i32>,
     /// Whether it asks `firefly.job` for preemption requests.
     pub(crate) polls: bool,
+    /// Its main thread does nothing but wait for a child.
+    pub(crate) is_waiting: bool,
 }
 
 impl Member {
@@ -136,6 +138,9 @@ impl Tree {
             member.command = command_lines.next().unwrap_or_default();
             member.kind = classify(&member.name, &member.command, is_trainer);
             member.polls = member.kind != Kind::LoaderWorker && has_file("polls");
+            let wait_channel = || std::fs::read(format!("/proc/{}/wchan", member.process.pid));
+            member.is_waiting =
+                member.kind == Kind::Other && wait_channel().is_ok_and(|name| name == b"do_wait");
         }
         Self::new(members)
     }
@@ -154,11 +159,22 @@ impl Tree {
     }
 
     /// The children of a shell that read from one of its pipelines.
-    pub(crate) fn filters(&self, shell: &Member) -> Vec<Process> {
+    pub(crate) fn filters(&self, shell: &Member) -> Vec<&Member> {
         let own = pipe(shell.process, 0);
         let children = self.members.iter().filter(|member| member.parent == shell.process.pid);
-        let is_filter = |child: &Process| pipe(*child, 0).is_some_and(|input| Some(input) != own);
-        children.map(|child| child.process).filter(is_filter).collect()
+        children.filter(|child| pipe(child.process, 0).is_some_and(|input| Some(input) != own)).collect()
+    }
+
+    /// Whether a process reads from a pipe that none of the others writes to, so that it will reach the end of its input.
+    /// `own_input` is the inode of the pipe that the shim writes to.
+    pub(crate) fn has_draining_filter(&self, own_input: Option<u64>) -> bool {
+        let outputs = self.members.iter().flat_map(|member| [1, 2].map(|fd| pipe(member.process, fd)));
+        let written: BTreeSet<String> =
+            outputs.chain([own_input.map(|inode| format!("[{inode}]"))]).flatten().collect();
+        self.members
+            .iter()
+            .filter_map(|member| pipe(member.process, 0))
+            .any(|input| !written.contains(&input))
     }
 }
 
@@ -197,6 +213,7 @@ fn parse_stat(pid: i32, stat: &str) -> Option<Member> {
         caught: field(34)?,
         library_signal: None,
         polls: false,
+        is_waiting: false,
     })
 }
 

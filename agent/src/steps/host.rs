@@ -129,6 +129,6 @@ fn task_command(run: &Run, context: &JobContext) -> Result<Command, Failure> {
         Some(node) => bind_to_numa_node(&mut command, node, min_cpus),
         None => {}
     }
-    command.env_clear().envs(env).current_dir(&run.directory);
+    command.env_clear().envs(scheduler_job::variables::for_process(&env)).current_dir(&run.directory);
     Ok(command)
 }

@@ -3,12 +3,13 @@
 use super::allocator::Allocator;
 use super::gpus::{Placement, job_gpus};
 use super::host;
-use crate::files::FailedStep;
+use crate::files::STEPS_FILE;
 use crate::shim::port;
+use firefly_proto::scheduler::StepRecord;
 use firefly_types::lock;
 use scheduler_job::steps::handshake::{self, Stream};
 use scheduler_job::steps::wire::{self, Frame, Granted, Message, StepInfo};
-use scheduler_job::steps::{JobContext, NAME_VARIABLES, Want, environment};
+use scheduler_job::steps::{JobContext, NAME_VARIABLES, Want, environment, records};
 use scheduler_job::variables::INPUT_FILE;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -46,7 +47,7 @@ struct State {
     waiting: BTreeMap<u64, oneshot::Sender<Placement>>,
     /// The running steps, and the way to signal each.
     running: BTreeMap<u64, (StepInfo, mpsc::Sender<i32>)>,
-    failed_step: Option<FailedStep>,
+    records: Vec<StepRecord>,
     /// The idle hosts, and the `srun` connections that wait for a host.
     hosts: BTreeMap<u32, Stream>,
     waiters: BTreeMap<u32, Vec<oneshot::Sender<Stream>>>,
@@ -86,7 +87,7 @@ pub(super) async fn run(context: JobContext, script: Vec<OsString>) -> io::Resul
         steps: 0,
         waiting: BTreeMap::new(),
         running: BTreeMap::new(),
-        failed_step: None,
+        records: Vec::new(),
         hosts: BTreeMap::new(),
         waiters: BTreeMap::new(),
         addresses: BTreeMap::new(),
@@ -305,7 +306,7 @@ impl Hub {
     /// Allocates ranks to a step, and waits until the step ends.
     async fn handle_request(&self, step: u64, want: Want, mut stream: Stream) -> io::Result<()> {
         let (sender, mut granted) = oneshot::channel();
-        let name = want.name.clone();
+        let (name, cores_per_task) = (want.name.clone(), want.cores_per_task);
         let refused = {
             let mut state = lock(&self.state);
             let refused = state.allocator.enqueue(step, want).err();
@@ -355,6 +356,7 @@ impl Hub {
             started_unix_ms: crate::sys::unix_ms(),
             hosts: ranks.iter().filter_map(host).collect(),
         };
+        self.record_start(&info, &ranks, cores_per_task);
         let (sender, mut signals) = mpsc::channel(8);
         lock(&self.state).running.insert(step, (info, sender));
         let granted = Granted {
@@ -372,9 +374,11 @@ impl Hub {
             tokio::select! {
                 // `srun` sends only the step's result, so this means that it has exited.
                 last = wire::read(&mut stream) => {
-                    if let Ok(Some(Frame::Message(message))) = last && let Message::Ended(end) = *message {
-                        self.record_result(FailedStep { step, code: end.code });
-                    }
+                    let code = match last {
+                        Ok(Some(Frame::Message(ref message))) if let Message::Ended(end) = &**message => Some(end.code),
+                        _ => None,
+                    };
+                    self.record_end(step, code);
                     return Ok(());
                 }
                 Some(signal) = signals.recv() => wire::write(&mut stream, &Message::Signal(signal).into()).await?,
@@ -382,20 +386,43 @@ impl Hub {
         }
     }
 
-    /// Keeps the worst result of a step for the job's record.
-    fn record_result(&self, result: FailedStep) {
-        // As in Slurm, any exit code ranks above a signal.
-        let severity = |result: FailedStep| (result.code <= 128, result.code);
-        let mut state = lock(&self.state);
-        // A step that the end of the script has terminated has not failed.
-        let has_failed = result.code != 0 && !(state.over && result.code > 128);
-        if has_failed && state.failed_step.is_none_or(|worst| severity(result) > severity(worst)) {
-            state.failed_step = Some(result);
-            let Some(status) = self.context.own.get("FIREFLY_STATUS") else { return };
-            let file = std::path::Path::new(status).join(FailedStep::FILE);
-            if let Err(e) = std::fs::write(file, serde_json::to_vec(&result).unwrap_or_default()) {
-                firefly_types::eprintln!("firefly: cannot record the failure of step {}: {e}", result.step);
+    fn record_start(&self, info: &StepInfo, ranks: &[u32], cores_per_task: Option<u32>) {
+        let settings = &self.context.settings;
+        let ranks_per_node = settings.layout.ranks_per_node.max(1);
+        let nodes = Vec::from_iter(ranks.iter().map(|rank| rank / ranks_per_node));
+        let runs = nodes.chunk_by(|node, next| *next <= node + 1);
+        let tasks = u32::try_from(ranks.len()).unwrap_or(u32::MAX);
+        let record = StepRecord {
+            step: info.step,
+            name: info.name.clone(),
+            started_unix_ms: info.started_unix_ms,
+            tasks,
+            cores: tasks
+                .saturating_mul(cores_per_task.unwrap_or(settings.cores_per_node / ranks_per_node).max(1)),
+            node_ranges: runs.flat_map(|run| [run[0], run[run.len() - 1]]).collect(),
+            ..StepRecord::default()
+        };
+        self.update_records(|state| records::add(&mut state.records, record));
+    }
+
+    fn record_end(&self, step: u64, code: Option<i32>) {
+        self.update_records(|state| {
+            if let Some(record) = state.records.iter_mut().find(|record| record.step == step) {
+                record.ended_unix_ms = crate::sys::unix_ms();
+                // A step that the end of the script has terminated has not failed.
+                record.exit_code = code.filter(|code| !(state.over && *code > 128));
             }
+        });
+    }
+
+    /// The file is written at each change, because this process may be killed at any time.
+    fn update_records(&self, change: impl FnOnce(&mut State)) {
+        let mut state = lock(&self.state);
+        change(&mut state);
+        let Some(status) = self.context.own.get("FIREFLY_STATUS") else { return };
+        let file = std::path::Path::new(status).join(STEPS_FILE);
+        if let Err(e) = crate::state_file::write(&file, &state.records, 0o600) {
+            firefly_types::eprintln!("firefly: cannot record the job's steps in {}: {e}", file.display());
         }
     }
 

@@ -149,7 +149,17 @@ if len(signals) < 2 and not os.path.exists(name + ".cleaned"):
     Path(name + ".saved").touch()
 "#;
 
-const PIPELINE_FILES: [(&str, &str); 6] = [
+const PIPELINE_FILES: [(&str, &str); 10] = [
+    (
+        "forward.py",
+        "import signal, subprocess, sys\nsignal.signal(signal.SIGTERM, lambda *_: child.terminate())\n\
+         child = subprocess.Popen(sys.argv[1:])\nchild.wait()\nsubprocess.run(['sh', 'publish'])",
+    ),
+    (
+        "poll",
+        "[ $FIREFLY_EPOCH = 1 ] || exit 0; name=$FIREFLY_JOB_ID.0
+         until [ -e $FIREFLY_CONTROL/suspend ]; do touch $name.ready; sleep 0.02; done; sleep 1; touch $name.saved; exit 85",
+    ),
     ("train.py", SAVER),
     ("publish", "echo $FIREFLY_EPOCH >> $FIREFLY_JOB_ID.published"),
     ("inner.sh", "trap 'sleep 0.3; touch $FIREFLY_JOB_ID.0.cleaned' EXIT; python3 -S train.py; . ./publish"),
@@ -159,6 +169,14 @@ const PIPELINE_FILES: [(&str, &str); 6] = [
         "import subprocess, sys\nsubprocess.run(sys.argv[1:], stdout=subprocess.PIPE)\nsubprocess.run(['sh', 'publish'])",
     ),
     ("trap.sh", "trap 'touch $FIREFLY_JOB_ID.0.cleaned; exit' TERM; python3 -S train.py; . ./publish"),
+    (
+        "continues.sh",
+        "trap 'sleep 0.3; touch $FIREFLY_JOB_ID.0.cleaned' TERM; python3 -S train.py; . ./publish",
+    ),
+    (
+        "waits.sh",
+        "clean() { touch $FIREFLY_JOB_ID.0.cleaned; }; trap clean TERM; python3 -S train.py & wait; . ./publish",
+    ),
 ];
 
 async fn start_pipelines(cluster: &Cluster, commands: &[&str]) -> Vec<u64> {
@@ -186,12 +204,20 @@ async fn nothing_runs_after_a_preempted_program() {
         "timeout 1000 python3 -S train.py; . ./publish",
         "bash inner.sh; true",
         "exec sh trap.sh",
+        "exec python3 -S forward.py python3 -S train.py",
+        "python3 -S train.py | { tail -c 6; . ./publish; }",
+        "sh poll; . ./publish",
+        "sh poll | cat && . ./publish",
+        "exec bash continues.sh",
+        "bash waits.sh; . ./publish",
+        "trap 'echo trapped' TERM; python3 -S train.py; . ./publish",
+        "trap '' TERM; python3 -S train.py; . ./publish",
         "exec make",
         "exec python3 -S driver.py python3 -S train.py",
         "exec python3 -S driver.py sh -c 'python3 -S train.py; true'",
         "python3 -S train.py poll && . ./publish",
     ];
-    let cluster = Cluster::start(quick(), &[12]).await;
+    let cluster = Cluster::start(quick(), &[20]).await;
     let dir = cluster.dir.path();
     let jobs = start_pipelines(&cluster, &commands).await;
     for id in &jobs {
@@ -206,7 +232,8 @@ async fn nothing_runs_after_a_preempted_program() {
         cluster.wait_state(id, JobState::Succeeded).await;
         let published = std::fs::read_to_string(dir.join(format!("{id}.published"))).unwrap();
         let reason = &held.attempts[0].end_reason;
-        if facts != (true, true) || published != "2\n" || !reason.ends_with("every rank exited with code 0") {
+        let result = if command.starts_with("sh poll") { "code 85" } else { "every rank exited with code 0" };
+        if facts != (true, true) || published != "2\n" || !reason.ends_with(result) {
             wrong.push(format!("{command}: {facts:?} {published:?} {reason}"));
         }
     }

@@ -1,9 +1,7 @@
 //! The variables that a job inherits from its submitter: all, except those that are valid only where it submits.
 
 use firefly_proto::scheduler::{Container, JobSpec};
-use firefly_types::text::visible;
 use scheduler_job::variables::{self, is_host_setting};
-use std::sync::Once;
 
 /// The variables that belong to this command or to its enclosing job.
 const KEPT_BACK: [&str; 27] = [
@@ -69,8 +67,6 @@ pub fn is_own(name: &str) -> bool {
 
 /// Adds this process's variables to a job. Those that it has already take precedence.
 pub fn inherit_environment(spec: &mut JobSpec) {
-    static WARNING: Once = Once::new();
-    WARNING.call_once(warn_of_invalid_variables);
     let mut env = variables::of_process();
     // The account may have another home directory on the nodes.
     if let Some((_, home)) = firefly_types::account::name_and_home(rustix::process::getuid().as_raw()) {
@@ -80,16 +76,6 @@ pub fn inherit_environment(spec: &mut JobSpec) {
         if is_inherited(&name, &value, spec.container.as_ref()) {
             spec.env.entry(name).or_insert(value);
         }
-    }
-}
-
-fn warn_of_invalid_variables() {
-    for (name, _) in std::env::vars_os().filter(|(name, value)| name.to_str().and(value.to_str()).is_none()) {
-        let name = name.to_string_lossy();
-        eprintln!(
-            "ff: warning: cannot pass the variable {} to the job: it is not valid UTF-8; convert or unset it",
-            visible(&name)
-        );
     }
 }
 

@@ -479,15 +479,15 @@ impl SpecArgs {
     fn named_variables(&self) -> Result<Vec<(String, String)>, Usage> {
         let variable = |item: &String| match item.split_once('=') {
             Some((name, value)) => Ok((name.to_owned(), value.to_owned())),
-            None => std::env::var(item).map(|value| (item.clone(), value)).map_err(|error| {
-                Usage(if error != std::env::VarError::NotPresent {
-                    format!("cannot pass the variable {item} to the job: it is not valid UTF-8; convert it")
-                } else if self.secret_env.contains(item) {
-                    format!("--secret-env {item}: the variable is not set; export it")
-                } else {
-                    format!("--env {item}: the variable is not set; set it, or use --env {item}=VALUE")
+            None => {
+                scheduler_job::variables::value(item).map(|value| (item.clone(), value)).ok_or_else(|| {
+                    Usage(if self.secret_env.contains(item) {
+                        format!("--secret-env {item}: the variable is not set; export it")
+                    } else {
+                        format!("--env {item}: the variable is not set; set it, or use --env {item}=VALUE")
+                    })
                 })
-            }),
+            }
         };
         self.env.iter().chain(&self.secret_env).map(variable).collect()
     }

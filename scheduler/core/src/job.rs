@@ -409,11 +409,11 @@ pub(crate) struct Tally {
 }
 
 impl Attempt {
-    /// See [`Exit::failed_step`]. A batch script runs in the first rank.
-    pub fn failed_step(&self) -> Option<(u64, i32)> {
-        match &self.ranks.first()?.state {
-            RankState::Exited(exit) => exit.failed_step,
-            _ => None,
+    /// The steps of a batch script that has exited. It runs in the first rank.
+    pub fn steps(&self) -> &[crate::StepRecord] {
+        match self.ranks.first().map(|slot| &slot.state) {
+            Some(RankState::Exited(exit)) => &exit.steps,
+            _ => &[],
         }
     }
 
@@ -597,9 +597,9 @@ pub struct Exit {
     /// A mount may still hold its writes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_unsent_writes: bool,
-    /// Of a batch script: the number and the exit code of the step with the worst result.
+    /// Of a batch script: its steps.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub failed_step: Option<(u64, i32)>,
+    pub steps: Vec<crate::StepRecord>,
 }
 
 impl fmt::Display for Exit {

@@ -201,6 +201,7 @@ mod signal;
 mod spec;
 mod start;
 mod state;
+mod step;
 mod suspend;
 mod text;
 mod time;
@@ -269,6 +270,7 @@ pub use spec::{
     SLURM_SETTABLE, is_mail_address,
 };
 pub use state::Core;
+pub use step::StepRecord;
 pub use text::counted;
 pub use time::{DAY_MS, HOUR_MS, Now};
 pub use why::{Binding, Change, Explanation};

@@ -203,7 +203,8 @@ impl Core {
                 if let Some(attempt) =
                     self.jobs.get(&key.job).and_then(|j| j.attempt()).filter(|a| a.is_over())
                 {
-                    let reason = match attempt.failed_step() {
+                    let mut results = attempt.steps().iter().filter_map(|s| Some((s.step, s.exit_code?)));
+                    let reason = match results.find(|(_, code)| *code != 0) {
                         Some((step, code)) => {
                             format!(
                                 "the script exited with code 0, but its step {step} failed with code {code}"

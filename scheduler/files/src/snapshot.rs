@@ -35,6 +35,8 @@ pub const COMMIT_VARIABLE: &str = "FIREFLY_GIT_COMMIT";
 const MAX_CLONES_IN_FLIGHT: usize = 32;
 /// Python's cache belongs to the code beside it.
 const BYTECODE: &str = "__pycache__";
+/// Each pixi command installs the project into the environments in this directory, so a snapshot gets its own.
+const PIXI: &str = ".pixi";
 
 /// A file's inode, size and modification time.
 type Identity = (u64, u64, i128);
@@ -226,7 +228,8 @@ impl Snapshot {
                 Some(path) => links::relative(&self.path.join(name), path),
                 None => path,
             };
-        let ignored = tree.ignored.iter().filter(|name| !name.ends_with(BYTECODE));
+        let is_private = |name: &Path| name.ends_with(BYTECODE) || name.iter().any(|part| part == PIXI);
+        let ignored = tree.ignored.iter().filter(|name| !is_private(name));
         let mut found = Vec::new();
         let mut copied: Vec<&PathBuf> = tree.links.iter().collect();
         match links_ignored {

@@ -3,7 +3,7 @@
 //! Released programs read the credentials from the environment, so `env` prints them. Every path by which Firefly
 //! stores or forwards a job's output therefore passes through a [`Masker`].
 
-use crate::variables::{CREDENTIALS, SECRET_NAMES};
+use crate::variables::{CREDENTIALS, SECRET_NAMES, unescape};
 use memchr::memmem::Finder;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -154,7 +154,7 @@ fn quoted_forms(line: &str) -> impl Iterator<Item = Vec<u8>> {
             _ => format!("\\u{unit:04x}"),
         })
         .collect();
-    ESCAPED.map(escape).into_iter().chain([traced, ascii, line.to_owned()]).map(String::into_bytes)
+    ESCAPED.map(escape).into_iter().chain([traced, ascii, line.to_owned()]).map(|form| unescape(&form))
 }
 
 #[cfg(test)]

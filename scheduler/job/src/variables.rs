@@ -1,6 +1,8 @@
 //! The names of the environment variables that both a job's submitter and its agent use.
 
 use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 /// The variable that holds the secret with which a job's processes authenticate each other.
 pub const JOB_SECRET: &str = "FIREFLY_JOB_SECRET";
@@ -19,8 +21,8 @@ pub const PORT_PREFIX: &str = "FIREFLY_PORT_";
 pub const PIN_PREFIX: &str = "FIREFLY_PIN_";
 /// The variable that holds the paths of a job's code snapshot and of its original, separated by a colon.
 pub const CODE_COPY: &str = "FIREFLY_CODE_COPY";
-/// In a restart, the scheduler sets this to the time since which the job's code must be unchanged. The shim adds the
-/// other settings of `agent/probe/_firefly_code.py`.
+/// In a restart, the scheduler sets this to the time since which the job's code must be unchanged, and the checksums of
+/// the files that it has used. The shim adds the other settings of `agent/probe/_firefly_code.py`.
 pub const CODE_CHECK: &str = "FIREFLY_CODE_CHECK";
 /// Set in the specification of a job whose code snapshot shares a virtual environment with its original.
 pub const UV_ENVIRONMENT: &str = "FIREFLY_UV_ENVIRONMENT";
@@ -82,11 +84,53 @@ pub fn is_host_setting(name: &str) -> bool {
     HOST_SETTINGS.contains(&name) || name.starts_with("LC_")
 }
 
-/// This process's environment, without variables that are not UTF-8.
+/// Variables may hold any bytes, but specifications and messages hold text. So a byte that is not UTF-8 travels as this
+/// code point plus its value, which is in a private use area. Such characters themselves are escaped byte by byte.
+const ESCAPE_BASE: u32 = 0x10_FF00;
+
+fn escaped_byte(character: char) -> Option<u8> {
+    u8::try_from(u32::from(character).checked_sub(ESCAPE_BASE)?).ok().filter(|byte| !byte.is_ascii())
+}
+
+fn escape(bytes: &OsStr) -> String {
+    let escape = |byte: &u8| char::from_u32(ESCAPE_BASE + u32::from(*byte));
+    let mut text = String::new();
+    for chunk in bytes.as_bytes().utf8_chunks() {
+        for character in chunk.valid().chars() {
+            match escaped_byte(character) {
+                Some(_) => text.extend(character.to_string().as_bytes().iter().filter_map(escape)),
+                None => text.push(character),
+            }
+        }
+        text.extend(chunk.invalid().iter().filter_map(escape));
+    }
+    text
+}
+
+pub(crate) fn unescape(text: &str) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(text.len());
+    for character in text.chars() {
+        match escaped_byte(character) {
+            Some(byte) => bytes.push(byte),
+            None => bytes.extend(character.encode_utf8(&mut [0; 4]).bytes()),
+        }
+    }
+    bytes
+}
+
+/// This process's environment as text. [`for_process`] restores the bytes.
 pub fn of_process() -> BTreeMap<String, String> {
-    std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .collect()
+    std::env::vars_os().map(|(name, value)| (escape(&name), escape(&value))).collect()
+}
+
+/// One variable of [`of_process`].
+pub fn value(name: &str) -> Option<String> {
+    std::env::var_os(name).map(|value| escape(&value))
+}
+
+/// The environment for a new process.
+pub fn for_process(env: &BTreeMap<String, String>) -> impl Iterator<Item = (OsString, OsString)> {
+    env.iter().map(|(name, value)| (OsString::from_vec(unescape(name)), OsString::from_vec(unescape(value))))
 }
 
 /// Whether the job in which this process runs is being preempted. A lookup through `FIREFLY_CONTROL` would count as
@@ -94,4 +138,17 @@ pub fn of_process() -> BTreeMap<String, String> {
 pub(crate) fn is_preempted() -> bool {
     let request = |status| std::path::PathBuf::from(status).with_file_name("control/suspend");
     std::env::var_os("FIREFLY_STATUS").is_some_and(|status| request(status).exists())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_bytes_survive_as_text_and_ordinary_text_stays_as_it_is() {
+        for bytes in [&b"caf\xe9"[..], b"\xff\xc3", "\u{10ff80}\u{10ff41}".as_bytes(), b"\xf4\x8f\xbe"] {
+            assert_eq!(unescape(&escape(OsStr::from_bytes(bytes))), bytes);
+        }
+        assert_eq!(escape("café".as_ref()), "café");
+    }
 }

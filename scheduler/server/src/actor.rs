@@ -596,13 +596,23 @@ impl Actor {
             self.state.control_users.insert(id, epoch);
         }
         let known = job.attempt().map_or(0, |a| a.step);
+        if !said.code_digests.is_empty() {
+            let first = || Checkpoint::new(id, job.saved_step, String::new());
+            let saved = self.state.checkpoints.entry(id).or_insert_with(first);
+            if saved.code_digests != said.code_digests {
+                saved.code_digests.clone_from(&said.code_digests);
+                facts.push(Fact::Saved(saved.clone()));
+            }
+        }
         let policy = self.state.core.policy();
         self.state.diagnoses.set_obstacle(id, report.key.rank.0, said.obstacle.clone());
         if let Some(event) = self.state.diagnoses.rank_changed(job, report, said.stall.clone(), policy) {
             self.step(event, facts, effects);
         }
         if let Some((step, path)) = &said.saved {
-            let saved = Checkpoint { job: id, step: *step, path: path.clone() };
+            let code_digests =
+                self.state.checkpoints.get(&id).map(|s| s.code_digests.clone()).unwrap_or_default();
+            let saved = Checkpoint { job: id, step: *step, path: path.clone(), code_digests };
             if self.state.checkpoints.get(&id) != Some(&saved) {
                 self.state.checkpoints.insert(id, saved.clone());
                 facts.push(Fact::Saved(saved));

@@ -34,6 +34,7 @@ pub(crate) struct Said {
     /// All ranks may be ended, so that the job gives way.
     pub(crate) leaves: bool,
     pub(crate) uses_control: bool,
+    pub(crate) code_digests: Vec<u32>,
     /// The collective in which it stands still.
     pub(crate) stall: Option<wire::Stall>,
     /// Why it has not ended although it was killed.
@@ -264,7 +265,7 @@ fn attempt_to(job: JobId, attempt: &Attempt, all_ranks: bool, uses: &LiveUsage) 
         step: attempt.step,
         opportunistic: attempt.opportunistic.is_some(),
         exit_code: attempt.exit_code,
-        failed_step: attempt.failed_step().map(|(step, exit_code)| wire::FailedStep { step, exit_code }),
+        steps: attempt.steps().iter().cloned().map(step_to).collect(),
         nodes: u32::try_from(attempt.seats.len()).unwrap_or(u32::MAX),
         suspend: attempt.suspend.as_ref().map(|s| wire::SuspendStatus {
             reason: s.reason.clone(),
@@ -273,6 +274,35 @@ fn attempt_to(job: JobId, attempt: &Attempt, all_ranks: bool, uses: &LiveUsage) 
             signal: s.signal,
         }),
         goodput: Default::default(),
+    }
+}
+
+fn step_to(record: scheduler_core::StepRecord) -> wire::StepRecord {
+    let scheduler_core::StepRecord {
+        step,
+        name,
+        started_unix_ms,
+        ended_unix_ms,
+        exit_code,
+        tasks,
+        cores,
+        node_ranges,
+    } = record;
+    wire::StepRecord { step, name, started_unix_ms, ended_unix_ms, exit_code, tasks, cores, node_ranges }
+}
+
+fn step_from(record: wire::StepRecord) -> scheduler_core::StepRecord {
+    let wire::StepRecord { step, name, started_unix_ms, ended_unix_ms, exit_code, tasks, cores, node_ranges } =
+        record;
+    scheduler_core::StepRecord {
+        step,
+        name,
+        started_unix_ms,
+        ended_unix_ms,
+        exit_code,
+        tasks,
+        cores,
+        node_ranges,
     }
 }
 
@@ -556,6 +586,7 @@ pub(crate) fn report_from(report: wire::RankReport) -> Option<(RankReport, Said)
         },
         leaves: report.leaves,
         uses_control: report.uses_control,
+        code_digests: report.code_digests,
         obstacle: (report.state == "running" && !report.detail.is_empty()).then(|| name(&report.detail)),
         // Its texts come from user code by way of shared memory.
         stall: report.stall.map(|s| wire::Stall {
@@ -576,7 +607,7 @@ pub(crate) fn report_from(report: wire::RankReport) -> Option<(RankReport, Said)
             network_fault: name(&report.network_fault),
             has_unsent_writes: report.has_unsent_writes,
             out_of_memory: report.out_of_memory,
-            failed_step: report.failed_step.map(|failed| (failed.step, failed.exit_code)),
+            steps: report.steps.into_iter().map(step_from).collect(),
             preempt_signal: report.preempt_signal,
             cpu_ms: report.used.map_or(0, |used| used.cpu_ms),
             most_memory_bytes: report.used.map_or(0, |used| used.most_memory_bytes),
@@ -601,6 +632,10 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
             let job = core.job(job)?;
             // Who has whole nodes may choose among their accelerators; a part is a part.
             let chosen = job.spec.whole() && job.spec.env.contains_key("CUDA_VISIBLE_DEVICES");
+            // As in Slurm, a job sees the GPUs that it has requested, although its whole nodes may have more.
+            let is_limited = job.spec.slurm && !job.spec.exclusive && job.spec.gpus_per_node > 0;
+            let own = (0..u64::BITS).map(|position| 1 << position).filter(|gpu| gpus & gpu != 0);
+            let gpus = if is_limited { own.take(job.spec.gpus_per_node as usize).sum() } else { gpus };
             let attempt = job.attempt()?;
             // An agent sees one attempt, and that has a fixed number of nodes.
             let mut spec =
@@ -609,8 +644,10 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
             let decrypt = |name: &String| Some((name.clone(), secrets::decrypt(secret, &job.spec, name)?));
             spec.env.extend(spec.secret_env.iter().filter_map(decrypt));
             // A variable, because an agent of 0.5.0 only passes it on. The agent's `CODE_CHECK` has the same name.
-            spec.env
-                .extend(job.code_in_use_since_ms().map(|ms| ("FIREFLY_CODE_CHECK".into(), ms.to_string())));
+            if let Some(since_ms) = job.code_in_use_since_ms() {
+                let digests = Vec::from_iter(saved.iter().flat_map(|s| &s.code_digests).map(u32::to_string));
+                spec.env.insert("FIREFLY_CODE_CHECK".into(), format!("{since_ms},{}", digests.join(" ")));
+            }
             Wire::Prepare(wire::PrepareRank {
                 job_id,
                 epoch,

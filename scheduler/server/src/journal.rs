@@ -65,6 +65,15 @@ pub(crate) struct Checkpoint {
     pub(crate) step: u64,
     /// As the job said it; may be empty.
     pub(crate) path: String,
+    /// The code that the job has run so far, as in `RankReport`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) code_digests: Vec<u32>,
+}
+
+impl Checkpoint {
+    pub(crate) fn new(job: JobId, step: u64, path: String) -> Self {
+        Self { job, step, path, code_digests: Vec::new() }
+    }
 }
 
 /// One durable fact.
@@ -407,7 +416,7 @@ mod tests {
         let (mut journal, loaded) = Journal::load(kv.clone()).unwrap();
         assert_eq!(loaded, Loaded::default());
         let core = submitted(1, "a");
-        let saved = Checkpoint { job: JobId(1), step: 7, path: "/ckpt/7".into() };
+        let saved = Checkpoint { code_digests: vec![5], ..Checkpoint::new(JobId(1), 7, "/ckpt/7".into()) };
         let mut first = facts(core.records());
         first.push(Fact::Saved(saved.clone()));
         let mut diagnosis = scheduler_diagnosis::Record::default();

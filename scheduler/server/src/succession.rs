@@ -51,7 +51,7 @@ pub async fn take_over(
         let id = job.id;
         facts.push(Fact::Core(Record::Job(job)));
         facts.push(match checkpoint {
-            Some((step, path)) => Fact::Saved(Checkpoint { job: id, step, path }),
+            Some((step, path)) => Fact::Saved(Checkpoint::new(id, step, path)),
             None => Fact::RemoveSaved(id),
         });
     }
@@ -77,14 +77,14 @@ mod tests {
         }
         assert_eq!(core.job(JobId(1)).unwrap().state, JobState::Starting);
         let kv: Arc<dyn Kv> = Arc::new(MemKv::new());
-        let lost = [1, 2].map(|id| Fact::Saved(Checkpoint { job: JobId(id), step: 9, path: "/9".into() }));
+        let lost = [1, 2].map(|id| Fact::Saved(Checkpoint::new(JobId(id), 9, "/9".into())));
         let facts = core.records().into_iter().map(Fact::Core).chain(lost).collect();
         Journal::load(kv.clone()).unwrap().0.commit(facts).await.unwrap();
 
         let terms = Succession { unix_ms: 2, hold: "recovery", checkpoints: &[(1, (4, "/4".into()))].into() };
         take_over(kv.clone(), Policy::default(), &terms).await.unwrap();
         let loaded = Journal::load(kv).unwrap().1;
-        let kept = Checkpoint { job: JobId(1), step: 4, path: "/4".into() };
+        let kept = Checkpoint::new(JobId(1), 4, "/4".into());
         assert_eq!(loaded.checkpoints, [(JobId(1), kept)].into());
         let core = Core::restore(Policy::default(), loaded.records, now);
         assert_eq!(core.nodes().count(), 0);

@@ -92,6 +92,10 @@ batch --gpus-per-node 2 <<<'variables CUDA_VISIBLE_DEVICES SLURM_GPUS_PER_NODE'
 #### gpus-none-requested
 batch <<<'variables CUDA_VISIBLE_DEVICES'
 
+#### variables-not-utf-8
+export RAW=$'caf\xe9'
+batch <<<'printenv RAW | od -An -tx1; srun printenv RAW | od -An -tx1'
+
 #### gpus-on-two-nodes
 batch -N2 --gres gpu:1 <<<'srun bash -c "variables SLURM_NODEID CUDA_VISIBLE_DEVICES" | sort'
 

@@ -101,6 +101,19 @@ submit -J name -o /dev/null --wrap 'srun true; srun -J second sh -c "exit 2"; tr
 ended
 sacct -P -j "$J" -o JobID,JobName,State,ExitCode
 
+#### sacct-step-resources
+submit -N2 -n4 -o /dev/null --wrap 'srun true; srun -N1 -n1 -c2 -w node2 true'
+ended
+sacct -P -j "$J" -o JobID,User,Partition,NNodes,NodeList | grep '\.' | sed 's/\[1-2]/1,node2/'
+sacct -nP -j "$J" -o JobID,NTasks,AllocCPUS | grep '\.[0-9]'
+
+#### sacct-steps-of-running-job
+submit -o /dev/null --wrap 'srun true; touch started; sleep 600'
+await '[ -e started ]'
+reach RUNNING
+sleep 6
+sacct -nP -j "$J" -o JobID,State
+
 #### sacct-fields
 submit -J name -N2 -t 10 --mem 1G --comment text -o /dev/null --wrap true
 ended

@@ -61,7 +61,8 @@ fn an_unchanged_slurm_script_is_submitted_watched_and_cancelled() {
     let mut lines: Vec<&str> = output.lines().collect();
     lines.sort_unstable();
     assert_eq!(lines, ["task 0 of 2", "task 1 of 2"]);
-    let accounts = run(&["sacct", "-nP", "-j", "1", "-o", "JobID,JobName,State,ExitCode,NNodes,MaxRSS"]).ok();
+    let accounts =
+        run(&["sacct", "-nXP", "-j", "1", "-o", "JobID,JobName,State,ExitCode,NNodes,MaxRSS"]).ok();
     assert!(accounts.starts_with("1|train|COMPLETED|0:0|2|") && !accounts.contains("|0K"), "{accounts}");
 
     // A node range gets all available nodes, and every process sees the actual count.
@@ -150,7 +151,7 @@ fn an_afternotok_job_runs_only_after_a_failure() {
     assert_eq!(run(&["squeue", "-h", "-j", "3", "-o", "%E"]), "afternotok:2\n");
     std::fs::write(work_dir.join("go"), "").unwrap();
     eventually("all have ended", || run(&["squeue", "-h"]).is_empty());
-    assert_eq!(run(&["sacct", "-nP", "-o", "JobID,State"]), "1|FAILED\n2|COMPLETED\n3|CANCELLED\n");
+    assert_eq!(run(&["sacct", "-nXP", "-o", "JobID,State"]), "1|FAILED\n2|COMPLETED\n3|CANCELLED\n");
 }
 
 /// The script runs once. Each `srun` in it starts four tasks, unless it asks for another number.

@@ -141,6 +141,21 @@ fn uv_in_a_snapshot_leaves_the_original_environment_alone() {
          ff job resume $job >&2; ff job wait $job >&2; ff job logs $job; .venv/bin/python train.py"
     );
     assert_eq!(script(&cluster, &mount, &text).ok(), "old\nold\nold\nnewer\n");
+    let sh = |text: &str| script(&cluster, &mount.join("pkg"), &format!("{tools}; {text}"));
+    sh("uv venv -q ../other; mkdir -p .pixi/envs; echo .pixi >> .gitignore").ok();
+    let other = format!("unset UV_PYTHON; . {}/other/bin/activate;", mount.display());
+    for command in ["unset UV_PYTHON; uv pip install -qe .", &format!("{other} uv sync --active")] {
+        sh(&format!("ff run --snapshot -- sh -c '{command}'"))
+            .fails(126, "cannot install the job's code snapshot");
+    }
+    let own = "[ ! -e .pixi/envs ]; uv venv -q own; uv pip install -qe . -p own; own/bin/python train.py";
+    assert_eq!(
+        sh(&format!(
+            "ff run --snapshot -- sh -ec '{own}'; ! grep -rq snapshots --include=*.pth .venv ../other"
+        ))
+        .ok(),
+        "newer\n"
+    );
 }
 
 #[test]
@@ -191,15 +206,18 @@ fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
     let (cluster, mount) = mounted_cluster();
     // Each job's first attempt waits for an edit and fails. A later one prints its version.
     let project = "echo 'V = 1' > model.py; echo 'a: 1' > run.yaml; echo 'import model' > unused.py
+        echo 'true' > inner.sh
         echo 'import model, sys; sys.path.append(\"cache\"); import generated; print(model.V)' > train.py
-        echo '[ -e cache ] || { mkdir cache; touch cache/generated.py; } ; python3 train.py
+        echo '[ -e cache ] || { mkdir cache; touch cache/generated.py; } ; python3 train.py; . ./inner.sh
               [ $FIREFLY_EPOCH != 1 ] || { touch started; until [ -e go ]; do sleep 0.05; done; exit 1; }' > run.sh";
     let cases = [
         ("unrelated", "", "echo >> unused.py; ff run --snapshot true", None),
         ("module", "", "echo 'V = 22' > model.py", Some("model.py")),
         ("no_probe", "--no-probe", "echo 'V = 22' > model.py", Some("model.py")),
         ("main", "", "echo >> train.py", Some("train.py")),
-        ("script", "", "cp -p run.sh new; mv new run.sh", Some("run.sh")),
+        ("script", "", "cp run.sh new; echo >> new; touch -r run.sh new; mv new run.sh", Some("run.sh")),
+        ("nested", "", "echo >> inner.sh", Some("inner.sh")),
+        ("same", "", "chmod +x *; touch *.py *.sh *.yaml; cp model.py new; mv new model.py", None),
         ("settings", "", "echo 'a: 2' > run.yaml", Some("run.yaml")),
         ("allowed", "-e FIREFLY_ALLOW_CODE_CHANGES=1", "echo >> model.py; echo >> run.yaml", None),
     ];
@@ -225,4 +243,9 @@ fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
     });
     let versions = "ff job requeue module >&2; ff job wait module >&2; ff job logs module | grep -v ^ff:";
     assert_eq!(script(&cluster, &mount, versions).ok(), "1\n22\n");
+    // Each attempt gets a new copy of the probe, which lies below this working directory.
+    let probe = "ff run -w / --max-restarts 1 sh -c 'python3 -c \"import importlib.util as u, sys
+spec = u.spec_from_file_location(\\\"copy\\\", sys.modules[\\\"_firefly_code\\\"].__file__)
+spec.loader.exec_module(u.module_from_spec(spec))\" && [ $FIREFLY_EPOCH = 2 ]'";
+    script(&cluster, &mount, probe).ok();
 }

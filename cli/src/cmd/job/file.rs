@@ -95,7 +95,7 @@ pub(super) fn to_submit(spec: &mut SpecArgs, file: Option<&PathBuf>, command: &[
     let mut file = file.into_spec(&options).map_err(|e| Usage(format!("{}: {e}", path.display())))?;
     let webhook = (!file.notify.is_empty()).then_some(scheduler_server::WEBHOOK);
     for name in file.secret_env.iter().map(String::as_str).chain(webhook) {
-        if let Ok(value) = std::env::var(name) {
+        if let Some(value) = scheduler_job::variables::value(name) {
             file.env.entry(name.to_owned()).or_insert(value);
         }
     }

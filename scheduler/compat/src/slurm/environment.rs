@@ -3,12 +3,8 @@
 use anyhow::Result;
 use firefly_context::Usage;
 use scheduler_client::is_own;
+use scheduler_job::variables;
 use std::collections::HashMap;
-
-fn variables() -> impl Iterator<Item = (String, String)> {
-    std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-}
 
 /// The variables that `--export` selects. As in Slurm, the default is all of them, except those of an enclosing job.
 pub(super) fn exported(export: &str) -> Result<HashMap<String, String>> {
@@ -23,14 +19,14 @@ pub(super) fn exported(export: &str) -> Result<HashMap<String, String>> {
         match item.split_once('=') {
             Some((name, value)) => drop(env.insert(name.to_owned(), value.to_owned())),
             None if item.eq_ignore_ascii_case("ALL") => {
-                for (name, value) in variables().filter(|(name, _)| is_passed(name)) {
+                for (name, value) in variables::of_process().into_iter().filter(|(name, _)| is_passed(name)) {
                     env.entry(name).or_insert(value);
                 }
             }
             None if item.eq_ignore_ascii_case("NONE") || item == "NIL" => {}
             None => {
-                let value = std::env::var(item)
-                    .map_err(|_| Usage(format!("--export: the variable {item} is not set")))?;
+                let value = variables::value(item)
+                    .ok_or_else(|| Usage(format!("--export: the variable {item} is not set")))?;
                 env.insert(item.to_owned(), value);
             }
         }

@@ -5,11 +5,12 @@ use anyhow::Result;
 use firefly_context::visit_jobs;
 use firefly_context::{Authenticated, caller, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use firefly_proto::scheduler::{Job, JobSpec, JobState, ListJobsRequest, Node};
+use firefly_proto::scheduler::{Job, JobSpec, JobState, ListJobsRequest, Node, StepRecord};
 use firefly_types::JobId;
 use scheduler_client::{is_final, nodes, ran};
 use scheduler_core::Numbers;
 use scheduler_job::TaskLayout;
+use scheduler_job::steps::records;
 use std::collections::{BTreeSet, HashMap};
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -225,14 +226,16 @@ impl JobRow {
         }
     }
 
+    /// The steps of a batch script that has exited.
+    pub(super) fn steps(&self) -> &[StepRecord] {
+        self.job.attempts.last().filter(|_| self.state() != "PD").map_or(&[], |attempt| &attempt.steps)
+    }
+
     /// The worst exit code and signal of the job's steps. A job without a script is its only step.
     pub(super) fn derived_exit_code(&self) -> String {
-        let failed = self.job.attempts.last().and_then(|attempt| attempt.failed_step);
-        let (code, signal) = match failed.map_or(0, |step| step.exit_code) {
-            _ if !self.spec.batch => self.exit(),
-            code @ 129..=192 => (0, code - 128),
-            code => (code, 0),
-        };
+        let worst =
+            self.steps().iter().max_by_key(|step| records::severity(step)).and_then(|step| step.exit_code);
+        let (code, signal) = if self.spec.batch { code_and_signal(worst.unwrap_or(0)) } else { self.exit() };
         format!("{code}:{signal}")
     }
 
@@ -304,6 +307,11 @@ impl JobRow {
             .find(|attempt| attempt.epoch > self.job.requeued_epoch)
             .map_or(0, |attempt| attempt.started_unix_ms)
     }
+}
+
+/// Splits an exit code, as a shell reports it, into Slurm's two numbers.
+pub(super) fn code_and_signal(code: i32) -> (i32, i32) {
+    if (129..=192).contains(&code) { (0, code - 128) } else { (code, 0) }
 }
 
 /// Reports an unknown job in Slurm's exact words, because clients compare them.

@@ -32,6 +32,7 @@ mod sinfo;
 mod squeue;
 mod srun;
 mod step_request;
+mod step_rows;
 mod steps;
 mod submit;
 mod times;

@@ -3,8 +3,8 @@
 use super::clusters::{CLUSTER, Clusters};
 use super::hosts::Hosts;
 use super::jobs::{Filter, Ids, JobRow, State, size};
-use super::json;
 use super::times::{self, date_or_unknown, full_span};
+use super::{json, step_rows};
 use anyhow::Result;
 use clap::Parser;
 use firefly_context::{Global, Usage};
@@ -49,7 +49,7 @@ pub(super) struct Sacct {
     /// Only jobs submitted by this time
     #[arg(short = 'E', long, value_name = "TIME", value_parser = times::past)]
     endtime: Option<u64>,
-    /// No effect: job steps are never listed
+    /// Only jobs, without their steps
     #[arg(short = 'X', long)]
     allocations: bool,
     #[command(flatten)]
@@ -234,10 +234,18 @@ pub(super) async fn sacct(args: Sacct, global: &Global) -> Result<ExitCode> {
         json::print("jobs", jobs.iter().map(json::accounted_job));
     } else {
         let titles: Vec<_> = columns.iter().map(|field| (field.0.to_owned(), field.1)).collect();
-        let cells = |row| columns.iter().map(|field| field.2(row, &args)).collect();
-        print_table(&args.style, &titles, jobs.iter().map(cells));
+        print_table(&args.style, &titles, jobs.iter().flat_map(|job| rows(job, &columns, &args)));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The row of a job, and those of its steps.
+fn rows(job: &JobRow, columns: &[Field], args: &Sacct) -> Vec<Vec<String>> {
+    let mut rows = vec![columns.iter().map(|field| field.2(job, args)).collect()];
+    for step in if args.allocations { Vec::new() } else { step_rows::of(job) } {
+        rows.push(columns.iter().map(|field| step.cell(field.0, || field.2(job, args))).collect());
+    }
+    rows
 }
 
 /// Prints rows under columns, each with a title and a width.

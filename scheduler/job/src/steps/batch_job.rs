@@ -33,6 +33,11 @@ impl BatchJob {
         Some(layout.tasks).filter(|tasks| *tasks > 0 && !has_task_count)
     }
 
+    /// Whether the job is known to have `--ntasks-per-node`.
+    pub fn has_tasks_per_node(&self) -> bool {
+        self.0.settings.has_tasks_per_node
+    }
+
     /// Runs a step, and returns the highest exit code of its tasks.
     pub async fn run(&self, step: Step) -> io::Result<i32> {
         client::run_step(self.0.clone(), step).await

@@ -322,7 +322,8 @@ async fn follow(
         // The peers of a killed task would wait for it forever.
         ending = ended.contains(&false) && (end.signal.is_some() || step.kill_on_bad_exit);
         // A preempted task's script is terminated, while the other tasks may still be saving.
-        ending &= !(end.code == 128 + Signal::TERM.as_raw() && crate::variables::is_preempted());
+        let is_terminated = [libc::SIGTERM, libc::SIGVTALRM].contains(&(end.code - 128));
+        ending &= !(is_terminated && crate::variables::is_preempted());
         let others = if ending { "; terminating the other processes" } else { "" };
         let text = format!("process {task} on {} {what}", console.host(task));
         firefly_types::eprintln!("srun: {text}{others}");

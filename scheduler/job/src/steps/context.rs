@@ -24,6 +24,9 @@ pub struct Settings {
     /// Whether the job's options determine its number of tasks, which its steps then inherit.
     #[serde(default)]
     pub has_task_count: bool,
+    /// Whether the job has `--ntasks-per-node`. Its variable is set in any case.
+    #[serde(default)]
+    pub has_tasks_per_node: bool,
 }
 
 /// A batch job's layout and this rank's position in it, read from the environment.

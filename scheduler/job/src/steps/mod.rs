@@ -9,6 +9,7 @@ pub mod environment;
 pub mod handshake;
 mod local;
 pub mod pmix;
+pub mod records;
 mod relay;
 mod request;
 pub mod session_client;

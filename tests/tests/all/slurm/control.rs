@@ -22,7 +22,7 @@ fn a_job_requeues_itself_when_a_shortened_time_limit_brings_its_warning() {
     run(&["sbatch", "-d", "afterok:1", "--wrap", "true"]).ok();
     eventually("both run", || work_dir.join("runs.0").exists() && work_dir.join("runs.1").exists());
     run(&["scontrol", "update", "JobId=1_0", "TimeLimit=1:01"]).ok();
-    let states = || run(&["sacct", "-nP", "--clusters", "all", "-o", "JobID,State,Restarts"]).ok();
+    let states = || run(&["sacct", "-nXP", "--clusters", "all", "-o", "JobID,State,Restarts"]).ok();
     eventually("the first has run again", || states() == "1_0|COMPLETED|1\n1_1|RUNNING|0\n3|PENDING|0\n");
     assert_eq!(read(work_dir.join("runs.0")), "1 0\n1 1\n");
 
@@ -72,7 +72,7 @@ fn queries_of_workflow_managers_are_answered() {
         "1;firefly\n"
     );
     // No state in between, which submitit would take for the end.
-    eventually("it runs", || match run("sacct -nP -j 1 -o State,Account").ok().as_str() {
+    eventually("it runs", || match run("sacct -nXP -j 1 -o State,Account").ok().as_str() {
         "RUNNING|lab\n" => true,
         "PENDING|lab\n" => false,
         other => panic!("{other}"),
@@ -164,7 +164,7 @@ fn the_owner_runs_lists_and_signals_steps_from_outside() {
     let allocated =
         run(&["salloc", "-N2", "sh", "-c", "srun sh -c 'echo $SLURM_JOB_ID $SLURM_NODEID' | sort; exit 3"]);
     assert_eq!((allocated.code, allocated.out.as_str()), (3, "2 0\n2 1\n"), "{allocated:?}");
-    assert_eq!(run(&["sacct", "-nP", "-j", "2", "-o", "State"]).ok(), "COMPLETED\n");
+    assert_eq!(run(&["sacct", "-nXP", "-j", "2", "-o", "State"]).ok(), "COMPLETED\n");
     // The output of a job of its own passes through the job log.
     let copied = tool_command(&cluster, &work_dir, &["srun", "-i", "data", "cat"]).output().unwrap();
     assert!(copied.status.success() && copied.stdout == data, "{}", String::from_utf8_lossy(&copied.stderr));

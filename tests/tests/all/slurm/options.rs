@@ -48,12 +48,17 @@ fn steps_follow_their_variables_and_their_worst_result_is_recorded() {
         assert!(output.lines().any(|line| line == expected), "{expected}: {output}");
     }
     let cores = output.lines().find_map(|line| line.strip_prefix("cores ")).unwrap();
-    let record = run(&["sacct", "-nP", "-o", "State,DerivedExitCode,AllocCPUS,ReqCPUS"]).ok();
+    let record = run(&["sacct", "-nXP", "-o", "State,DerivedExitCode,AllocCPUS,ReqCPUS"]).ok();
     assert_eq!(record, format!("COMPLETED|77:0|{cores}|4\n"));
+    let steps = run(&["sacct", "-nP", "-o", "JobID,State,ExitCode"]).ok();
+    assert!(
+        steps.contains("\n1.batch|COMPLETED|0:0\n1.0|COMPLETED|0:0\n") && steps.contains("|FAILED|77:0\n"),
+        "{steps}"
+    );
     assert!(cluster.ff(&["job", "why", "j1"]).ok().contains("failed with code 77"));
 
     assert_eq!(run(&["sbatch", "-W", "-N2", "--exclusive", "--wrap", "true"]).code, 0);
-    assert_eq!(run(&["sacct", "-nP", "-j2", "-o", "AllocCPUS,ReqCPUS"]).ok(), format!("{cores}|2\n"));
+    assert_eq!(run(&["sacct", "-nXP", "-j2", "-o", "AllocCPUS,ReqCPUS"]).ok(), format!("{cores}|2\n"));
     let straggler = run(&["srun", "-n2", "--wait=1", "sh", "-c", "[ $SLURM_PROCID = 0 ] || sleep 600"]);
     assert_eq!(straggler.code, 143, "{straggler:?}");
     run(&["sbatch", "--reservation=night", "--wrap", "true"]).fails(2, "--reservation is not supported");

@@ -125,7 +125,7 @@ fn a_job_that_exceeds_its_memory_says_so() {
         run(&["sbatch", "-W", "--mem=64M", "--wrap", "head -c 500000000 /dev/zero | tail -n 1"]).code,
         0
     );
-    assert_eq!(run(&["sacct", "-nP", "-o", "State"]).ok(), "OUT_OF_MEMORY\n");
+    assert_eq!(run(&["sacct", "-nXP", "-o", "State"]).ok(), "OUT_OF_MEMORY\n");
     assert!(read(work_dir.join("slurm-1.out")).contains("oom-kill"));
 }
 
