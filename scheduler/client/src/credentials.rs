@@ -5,7 +5,7 @@ use scheduler_job::variables::SECRET_NAMES;
 use std::path::Path;
 
 /// Anywhere in a name.
-const NAME_PARTS: [&str; 10] = [
+const NAME_PARTS: [&str; 11] = [
     "ACCESS_KEY",
     "API_KEY",
     "APIKEY",
@@ -15,6 +15,7 @@ const NAME_PARTS: [&str; 10] = [
     "PASSW",
     "PRIVATE_KEY",
     "SECRET",
+    "SSHPASS",
     "WEBHOOK",
 ];
 /// Whole words of a name.
@@ -53,6 +54,8 @@ pub(crate) fn is_credential(name: &str, value: &str) -> bool {
     is_named_as_secret(name, value)
         || is_token(value)
         || has_login(value)
+        // curl takes a proxy without a scheme.
+        || (name.to_ascii_lowercase().ends_with("_proxy") && has_login(&format!("http://{value}")))
         || value.contains("PRIVATE KEY-----")
         || value.contains("Authorization")
         || options.any(|(name, value)| is_named_as_secret(name, value))
@@ -117,6 +120,8 @@ mod tests {
             "WANDB_API_KEY=letters",
             "AWS_SECRET_ACCESS_KEY=/missing+1",
             "PGPASSWORD=x",
+            "SSHPASS=x",
+            "https_proxy=ann:pass@proxy:3128",
             "MYSQL_PWD=x",
             "OPENAI_KEY=a1b2c3",
             &token,

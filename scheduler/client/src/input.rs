@@ -64,8 +64,7 @@ impl Unacknowledged<'_> {
     }
 }
 
-/// Forwards standard input, and sets `has_data` unless it is empty. Returns when all of it is acknowledged, or the job
-/// has finished. Fails only if it cannot be read.
+/// Forwards standard input, and sets `has_data` unless it is empty. Returns when all of it is acknowledged. Fails only if it cannot be read.
 pub(crate) async fn forward(
     context: &Context,
     job: JobId,
@@ -103,23 +102,29 @@ async fn connect(
     chunks.send(resend).await?;
     let replies = context.scheduler().await?.input(ReceiverStream::new(stream)).await;
     let mut replies = replies.map_err(|s| sentence(&s))?.into_inner();
+    let mut unacknowledged_chunks = 1;
     loop {
         tokio::select! {
             reply = replies.message() => match reply.map_err(|s| sentence(&s))? {
                 Some(reply) => {
+                    unacknowledged_chunks -= 1;
                     let taken = usize::try_from(reply.taken.saturating_sub(pending.at)).unwrap_or(usize::MAX);
                     pending.bytes.drain(..taken.min(pending.bytes.len()));
                     pending.at = pending.at.max(reply.taken);
                 }
-                None => return Ok(Ok(())),
+                None if pending.ended && unacknowledged_chunks == 0 => return Ok(Ok(())),
+                // A scheduler that stops ends its streams without an error.
+                None => anyhow::bail!("the stream has ended before the input"),
             },
             piece = pending.source.recv(), if !pending.ended && pending.bytes.len() < MAX_IN_FLIGHT_BYTES => {
+                unacknowledged_chunks += 1;
                 match pending.chunk(piece) {
                     Ok(chunk) => chunks.send(chunk).await?,
                     Err(error) => return Ok(Err(error)),
                 }
             }
             _ = resized.recv(), if pty && !pending.ended => {
+                unacknowledged_chunks += 1;
                 let offset = pending.at + pending.bytes.len() as u64;
                 chunks.send(InputChunk { offset, terminal: Some(terminal()), ..Default::default() }).await?;
             }

@@ -1,6 +1,6 @@
 //! Job submission, and waiting for a submitted job in the foreground.
 
-use crate::attach::JobOutput;
+use crate::attach::{JobOutput, MAX_ATTACHED_RANKS};
 use crate::credentials::is_credential;
 use crate::follow::{Printer, follow_into};
 use crate::status::{state_word, to_json, why};
@@ -8,13 +8,14 @@ use crate::{Nodes, input};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Context, STATE_VARIABLE, Usage, sentence};
 use firefly_proto::scheduler::{
-    GetJobRequest, Job, JobSpec, JobState, LogsRequest, SubmitReply, SubmitRequest,
+    GetJobRequest, Job, JobSpec, JobState, LogsRequest, SubmitReply, SubmitRequest, UpdateJobRequest,
 };
 use firefly_types::text::visible;
 use firefly_types::{Backoff, ErrorKind, JobId, NodeId};
 use scheduler_files::{NEW_SNAPSHOT, Snapshot};
 use scheduler_job::variables::SECRET_NAMES;
 use scheduler_job::{OutputMode, TaskLayout, default_output_name};
+use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -22,8 +23,7 @@ use std::time::{Duration, Instant};
 /// The exit code after Ctrl-C, as in shells. The job continues.
 const EXIT_DETACHED: u8 = 130;
 
-/// Each rank of an attached job needs a connection of its own. A larger job is followed through its log.
-const MAX_ATTACHED_RANKS: u32 = 512;
+const DETACH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A job that is pending for longer gets an explanation.
 const EXPLAIN_DELAY: Duration = Duration::from_secs(2);
@@ -51,21 +51,36 @@ fn max_ranks(spec: &JobSpec) -> u32 {
     Nodes::of(spec).max().saturating_mul(spec.ranks_per_node)
 }
 
+/// The number of jobs in an array.
+fn array_size(spec: &JobSpec) -> Option<u32> {
+    let listed =
+        spec.array_numbers.parse::<scheduler_core::Numbers>().ok().map(|numbers| numbers.iter().count());
+    listed.and_then(|count| u32::try_from(count).ok()).or(Some(spec.array)).filter(|count| *count > 0)
+}
+
 /// Connects a job to this process's output, and to its standard input if it has any.
-pub fn attached(spec: JobSpec, pty: bool) -> JobSpec {
-    let is_array = spec.array > 0 || !spec.array_numbers.is_empty();
-    let can_attach = !is_array && max_ranks(&spec) <= MAX_ATTACHED_RANKS;
-    let spec = JobSpec {
-        input: !is_array && input::has_input_to_forward(pty),
-        terminal: pty.then(input::terminal),
-        ..spec
+pub fn attached(spec: JobSpec, pty: bool) -> Result<JobSpec> {
+    let (ranks, array) = (max_ranks(&spec), array_size(&spec));
+    let parallel = Some(spec.array_parallel).filter(|limit| *limit > 0).or(array).unwrap_or(1);
+    // The log may lack or alter lines. That suffices for a person, or beside a file that the user has named.
+    let is_view = std::io::stdout().is_terminal() || !spec.output.is_empty();
+    let mode = if is_view && ranks.saturating_mul(parallel) > MAX_ATTACHED_RANKS {
+        OutputMode::File
+    } else if ranks > MAX_ATTACHED_RANKS {
+        bail!(Usage(format!(
+            "cannot relay the output of {ranks} ranks into a file or a pipe: the limit is {MAX_ATTACHED_RANKS}; let the \
+             job write it with --output FILE"
+        )));
+    } else {
+        OutputMode::Attached
     };
-    if can_attach { OutputMode::Attached } else { OutputMode::File }.apply(spec)
+    let input = array.is_none() && input::has_input_to_forward(pty);
+    Ok(mode.apply(JobSpec { input, terminal: pty.then(input::terminal), ..spec }))
 }
 
 /// Submits a job and follows it to its end. Ctrl-C leaves the job running.
 pub async fn submit_and_follow(context: &Context, spec: JobSpec, options: FollowOptions) -> Result<ExitCode> {
-    let spec = attached(spec, options.pty);
+    let spec = attached(spec, options.pty)?;
     let id = submit(context, spec.clone()).await?;
     if !options.json && !options.quiet {
         eprintln!("ff: {id} submitted");
@@ -74,6 +89,11 @@ pub async fn submit_and_follow(context: &Context, spec: JobSpec, options: Follow
         result = follow_to_end(context, id, &spec, options) => result.map(|job| exit_code(&job)),
         _ = tokio::signal::ctrl_c() => {
             eprintln!("\nff: detached from {id}, which continues. Follow: ff job logs -f {id}   Stop: ff job stop {id}");
+            // Without this, each later attempt or job of an array would first wait for this command.
+            let labels = OutputMode::File.apply(JobSpec::default()).labels;
+            let request = UpdateJobRequest { job: id.to_string(), labels, ..Default::default() };
+            let update = async { anyhow::Ok(context.scheduler().await?.update_job(request).await?) };
+            let _ = tokio::time::timeout(DETACH_TIMEOUT, update).await;
             Ok(ExitCode::from(EXIT_DETACHED))
         }
     }
@@ -90,7 +110,8 @@ pub async fn follow_to_end(
     let mut printer = Printer::new(json, prefix);
     (printer.quiet, printer.tasks, printer.omits, printer.ends_with_reader) =
         (quiet, tasks, omits, ends_with_reader);
-    let has_several_writers = max_ranks(spec) > 1 && !spec.batch;
+    let array_ranks = array_size(spec).map(|_| max_ranks(spec));
+    let has_several_writers = array_ranks.is_some() || (max_ranks(spec) > 1 && !spec.batch);
     let output = JobOutput::new(context, id, printer, json || tasks.is_some() || has_several_writers, pty);
     let (raw, has_input_data) = (pty.then(scheduler_job::Raw::enter), AtomicBool::new(false));
     let forwarding = async {
@@ -101,8 +122,9 @@ pub async fn follow_to_end(
     };
     let request = LogsRequest { job: id.to_string(), follow: true, ..Default::default() };
     let is_attached = OutputMode::of(spec) == Some(OutputMode::Attached);
-    let printing =
-        async { tokio::try_join!(follow_into(context, request, &output), output.relay(is_attached)) };
+    let printing = async {
+        tokio::try_join!(follow_into(context, request, &output), output.relay(is_attached, array_ranks))
+    };
     let result = tokio::select! {
         result = printing => result.map(drop),
         () = explain_wait(context, id, pty), if !json => Ok(()),
@@ -124,13 +146,15 @@ pub async fn follow_to_end(
     if job.state() != JobState::Succeeded {
         return Ok(job);
     }
-    if omits != [true; 2] && output.is_incomplete(&job) {
+    if omits != [true; 2] && output.is_incomplete() {
         let file = match (spec.output.as_str(), job.parts.is_empty()) {
             ("", true) => default_output_name(id.0, None),
             ("", false) => format!("ff-{}_INDEX.out", id.0),
             (pattern, _) => pattern.to_owned(),
         };
-        bail!("{id} succeeded, but this command did not receive all of its output; the rest is in {file}");
+        bail!(
+            "{id} succeeded, but this command did not receive all of its output; its last part is in {file}"
+        );
     }
     if !pty && has_input_data.load(Ordering::Relaxed) {
         if output.was_input_cut.load(Ordering::Relaxed) {

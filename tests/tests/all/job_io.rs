@@ -71,6 +71,27 @@ fn lines_of_several_ranks_stay_whole_and_srun_copies_its_input() {
 }
 
 #[test]
+fn the_output_of_an_array_is_exact() {
+    let cluster = Cluster::start_shape(&shape(1));
+    // The log would split the long line, and drop what precedes a carriage return.
+    let text = r"{ head -c 12M /dev/zero | tr '\0' x; printf '\na\rb\r\n'; } > data
+                 ff run --array 5%2 cat data > out
+                 for index in 0 1 2 3 4; do grep -a ^.$index out | cut -c 5- | cmp - data; done
+                 [ $(wc -l < out) = 10 ]; ff run --array 1 echo one";
+    assert_eq!(run(&cluster, text).ok(), "[0] one\n");
+    run(&cluster, "ff run -n 2 -r 257 true").fails(2, "cannot relay the output of 514 ranks");
+}
+
+#[test]
+fn variables_that_are_not_utf_8_reach_jobs_and_steps_unchanged() {
+    let cluster = Cluster::start_shape(&shape(1));
+    let text = r"export RAW=$'caf\xe9' MY_TOKEN=$'password\xff'; printenv RAW MY_TOKEN > expected
+                 ff run sh -c 'printenv RAW MY_TOKEN > run'; ff sbatch -QW --wrap 'srun printenv RAW MY_TOKEN > step'
+                 cmp expected run; cmp expected step; ff run printenv MY_TOKEN";
+    assert_eq!(run(&cluster, text).ok(), "***\n");
+}
+
+#[test]
 fn a_command_fails_if_its_input_or_output_is_incomplete() {
     let cluster = Cluster::start_shape(&shape(1));
     assert_eq!(run(&cluster, "ff srun yes | head -1 || echo $?").ok(), "y\n141\n");
@@ -103,6 +124,23 @@ fn output_is_exact_across_a_failover_and_a_restart_of_the_agents() {
         std::fs::write(cluster.dir().join("go"), "\n").unwrap();
         copy.join().unwrap().ok();
     });
+}
+
+#[test]
+fn input_and_output_continue_after_a_rolling_restart() {
+    let cluster = Cluster::start_shape(&shape(1));
+    let text = "{ echo one; await restarted; echo two; } | timeout 100 ff run cat > out &
+                await out; ff up --restart >&2; echo > restarted; wait $!; cat out";
+    assert_eq!(run(&cluster, text).ok(), "one\ntwo\n");
+}
+
+#[test]
+fn a_job_waits_for_the_filters_of_its_output() {
+    let cluster = Cluster::start_shape(&shape(1));
+    let text =
+        "echo | ff run bash -c 'sleep 600 <&0 & exec > >({ sleep 1; gzip; } | gunzip); echo hello' 2> err
+                ! grep warning err";
+    assert_eq!(run(&cluster, text).ok(), "hello\n");
 }
 
 #[test]
@@ -175,5 +213,5 @@ fn slow_a_file_takes_over_from_a_command_that_has_died_or_stopped() {
          ff job wait j1; ff job wait j2; cmp ff-1.out data; cmp ff-2.out data
          kill -CONT $stops; wait $stops"
     );
-    run(&cluster, &commands).fails(1, "did not receive all of its output; the rest is in ff-2.out");
+    run(&cluster, &commands).fails(1, "did not receive all of its output; its last part is in ff-2.out");
 }
