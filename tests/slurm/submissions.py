@@ -107,16 +107,15 @@ class Outcome:
         return [(node, frozenset(gpus.split(",")) - {""}) for node, gpus in found]
 
     def honours(self, submission: Submission) -> bool:
-        """Whether the tasks ran as Slurm's manual defines the options. A job on two nodes may see more GPUs."""
+        """Whether the tasks ran as Slurm's manual defines the options."""
         tasks, values = self.tasks(), submission.values()
         nodes = {node: [gpus for other, gpus in tasks if other == node] for node, _ in tasks}
         per_node = [len(frozenset().union(*own)) for own in nodes.values()]
         is_bound = bool({"gpus-per-task", "ntasks-per-gpu"} & values.keys()) or "-per-task" in submission.allocation
-        has_whole_nodes = submission.form != "step" and len(nodes) == 2 and per_node == [2, 2] and not is_bound
 
         def is_amount(got: int, wanted: int) -> bool:
             # Tasks that are bound to their GPUs may leave some unused.
-            return got == wanted or (got < wanted and is_bound) or (got > wanted and has_whole_nodes)
+            return got == wanted or (got < wanted and is_bound)
 
         def has_tasks_per_node(wanted: int) -> bool:
             is_maximum = bool({"ntasks", "gpus-per-task"} & values.keys()) or "--ntasks" in submission.allocation
@@ -132,7 +131,7 @@ class Outcome:
             "ntasks-per-gpu": lambda wanted: all(
                 len(gpus) == 1 and tasks.count((node, gpus)) <= wanted for node, gpus in tasks
             ),
-            "gpus": lambda wanted: sum(per_node) == wanted or (has_whole_nodes and wanted < 4),
+            "gpus": lambda wanted: sum(per_node) == wanted,
             "gpus-per-node": lambda wanted: all(is_amount(got, wanted) for got in per_node),
             "gres": lambda wanted: all(is_amount(got, wanted) for got in per_node),
             "gpus-per-task": lambda wanted: all(

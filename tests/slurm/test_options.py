@@ -50,10 +50,6 @@ def run_submissions(cluster: Cluster, submissions: list[Submission], file: Path,
     return outcomes
 
 
-def is_cyclic(outcome: Outcome) -> bool:
-    return [node for node, _ in outcome.tasks()] == ["0", "1", "0", "1"]
-
-
 def verdict(submission: Submission, slurm: Outcome, firefly: Outcome) -> str:
     if not firefly.tasks():
         if not firefly.stderr:
@@ -65,20 +61,8 @@ def verdict(submission: Submission, slurm: Outcome, firefly: Outcome) -> str:
         return "identical"
     if not firefly.honours(submission):
         return SILENT
-    if re.search("options override the job|job requests no GPUs", firefly.stderr):
-        return "different with a warning"
-    if not slurm.honours(submission):
-        return "honoured where Slurm " + ("disregards an option" if slurm.tasks() else "refuses")
-    # The manual describes the other three.
-    without_gpus = [re.sub(r"\[.*\]", "", outcome.stdout) for outcome in (slurm, firefly)]
-    has_all_gpus = " of 2 with" in firefly.stdout and all(len(gpus) == 2 for _, gpus in firefly.tasks())
-    if without_gpus[0] == without_gpus[1] and has_all_gpus and submission.form != "step":
-        return "whole nodes"
-    # Slurm numbers a step's tasks cyclically if it derives their count from --ntasks-per-gpu.
-    if collections.Counter(slurm.tasks()) == collections.Counter(firefly.tasks()) and is_cyclic(slurm):
-        return "tasks numbered by node"
-    if "--nodes=1-2" in submission.options and (" of 2 with" in slurm.stdout) != (" of 2 with" in firefly.stdout):
-        return "another count of a node range"
+    if re.search("Slurm 22.05 would|unlike in Slurm", firefly.stderr):
+        return "as requested, with a warning that Slurm differs"
     return SILENT
 
 

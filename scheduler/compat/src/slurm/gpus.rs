@@ -84,6 +84,14 @@ impl GpuOptions {
         let (total, per_node, per_task) =
             (count(&self.gpus)?, count(&self.gpus_per_node)?, count(&self.gpus_per_task)?);
         let gres = self.gres.as_deref().map(|list| request.count_among(list)).transpose()?;
+        if let Some((gres, _)) =
+            gres.zip(per_node).filter(|(gres, per_node)| !is_step && (1..*per_node).contains(gres))
+        {
+            return Err(Usage(format!(
+                "cannot combine --gres=gpu:{gres} with a larger --gpus-per-node: keep one of them"
+            ))
+            .into());
+        }
         let positive = |count: Option<u32>| count.filter(|count| *count > 0);
         // A step sees its job's GPUs by default, so 0 is a request there.
         let gpus_per_node = match is_step {

@@ -26,6 +26,8 @@ pub(super) struct JobOptions {
     // First, because the other fields take their options out of the matches.
     #[command(flatten)]
     pub(super) given: Given,
+    #[arg(skip)]
+    pub(super) is_srun: bool,
     /// Name of the job
     #[arg(short = 'J', long)]
     pub(super) job_name: Option<String>,
@@ -46,7 +48,7 @@ pub(super) struct JobOptions {
     pub(super) cpus_per_task: Option<u32>,
     /// CPU cores per GPU
     #[arg(long)]
-    cpus_per_gpu: Option<u32>,
+    pub(super) cpus_per_gpu: Option<u32>,
     /// Minimum CPU cores per node
     #[arg(long)]
     mincpus: Option<u32>,
@@ -254,6 +256,7 @@ impl JobOptions {
         let shape = counts
             .job(named, largest.unwrap_or(Capacity { tasks: u32::MAX, gpus: u32::MAX }))
             .map_err(Usage)?;
+        counts.require_explicit(shape, named, self.is_srun).map_err(Usage)?;
         if let Some((min, _)) = counts.nodes.filter(|(min, _)| *min > shape.nodes) {
             eprintln!("ff: cannot run {0} tasks on {min} nodes; using {0}", shape.nodes);
         }
@@ -261,8 +264,21 @@ impl JobOptions {
         (spec.nodes, spec.most_nodes, spec.ranks_per_node) = (shape.nodes, shape.max_nodes, ranks);
         spec.tasks = shape.tasks.filter(|tasks| tasks % shape.nodes != 0).unwrap_or(0);
         (spec.gpus_per_node, spec.gpu_type) = (gpus, self.gpus.parse(false)?.gpu_type);
-        if gpus == 0 && (self.cpus_per_gpu.is_some() || per_gpu.is_some()) {
-            eprintln!("ff: ignoring --cpus-per-gpu and --mem-per-gpu, because the job requests no GPUs");
+        if gpus == 0 && self.cpus_per_gpu.is_some() {
+            return Err(usage_error(
+                "--cpus-per-gpu needs GPUs: request some, or use --cpus-per-task".into(),
+            ));
+        }
+        if gpus == 0 && per_gpu.is_some() {
+            eprintln!("ff: ignoring --mem-per-gpu, because the job requests no GPUs");
+        }
+        let has_spare_gpus =
+            gpus == 0 && self.exclusive.is_none() && largest.is_some_and(|node| node.gpus > 0);
+        if has_spare_gpus && shape.nodes.max(shape.max_nodes) > 1 {
+            eprintln!("ff: the job requests no GPUs, but gets whole nodes with their GPUs, unlike in Slurm");
+        }
+        if shape.max_nodes > 0 && self.ntasks_per_node == Some(1) {
+            eprintln!("ff: the job gets as many of its nodes as are free; Slurm 22.05 would use the minimum");
         }
         let times = |each: Option<u32>, count: u32| each.unwrap_or(0).saturating_mul(count);
         let for_tasks = times(self.cpus_per_task, if self.overcommit { 1 } else { ranks });
@@ -323,6 +339,18 @@ impl JobOptions {
     /// Refuses unsupported options, and reports those that have no effect.
     pub(super) fn check(&self, tool: &str) -> Result<()> {
         self.refuse_unsupported()?;
+        for pattern in self.output.iter().chain(&self.error) {
+            firefly_context::input::refuse_url(pattern.as_ref())?;
+            if pattern.contains('\\') {
+                return Err(refusal("a backslash in --output or --error", "write %% for a percent sign"));
+            }
+            if tool == "srun" && (pattern == "all" || pattern.parse::<u32>().is_ok()) {
+                return Err(refusal(
+                    &format!("the mode {pattern} of --output or --error"),
+                    "write a file's name as ./NAME",
+                ));
+            }
+        }
         let mut ignored = self.ignored.hints.clone();
         ignored.extend(self.mpi.as_ref().filter(|_| tool != "srun").map(|_| "mpi"));
         ignored.extend(self.qos.as_ref().map(|_| "qos"));
@@ -532,6 +560,9 @@ mod tests {
             ("--gres=gpu:h100:many", "invalid number"),
             ("--gres=gpu:2 --gpu-bind=map_gpu:1,0", "--gpu-bind"),
             ("--cpus-per-gpu=2 -c 2", "keep one"),
+            ("--cpus-per-gpu=2", "needs GPUs"),
+            ("-o s3://bucket/out", "URL"),
+            (r"-e a\%j", "backslash"),
             ("--mem=1G --mem-per-cpu=1G", "keep one"),
             ("-C h100", "--constraint is not supported"),
             ("--deadline=now", "--deadline is not supported"),

@@ -86,7 +86,7 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
     if has_filter && !steps.is_empty() {
         return Err(Usage("a step cannot be combined with a filter: give only its ID".into()).into());
     }
-    if args.jobs.is_empty() && !has_filter {
+    if jobs.is_empty() && steps.is_empty() && (!args.jobs.is_empty() || !has_filter) {
         return Err(Usage("no jobs selected: give job IDs, --me, --user, --name or --state".into()).into());
     }
     let context = global.open()?;

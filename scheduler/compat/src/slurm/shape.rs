@@ -80,13 +80,52 @@ impl Counts {
         }
         self.tasks = self.tasks.or(implied);
         match (self.tasks_per_gpu, per_node, self.tasks) {
-            (Some(each), Some(gpus), _) => self.tasks_per_node = Some(each.saturating_mul(gpus)),
+            (Some(each), Some(gpus), tasks) => {
+                let on_node = each.saturating_mul(gpus);
+                tasks
+                    .map(|tasks| exact_quotient(tasks, on_node, "--ntasks and --ntasks-per-gpu"))
+                    .transpose()?;
+                self.tasks_per_node = Some(on_node);
+            }
             (Some(each), None, Some(tasks)) => {
                 self.gpus = Some(exact_quotient(tasks, each, "--ntasks and --ntasks-per-gpu")?);
             }
             _ => {}
         }
         Ok(self)
+    }
+
+    /// Refuses a job whose shape Slurm would not derive from these options. `named` is as in [`Self::job`].
+    pub(super) fn require_explicit(self, shape: JobShape, named: u32, is_srun: bool) -> Result<(), String> {
+        let min_nodes = self.nodes.map_or(named.max(1), |(min, _)| min);
+        if let (Some(each), None) = (self.gpus_per_task, self.tasks) {
+            let is_one_per_node =
+                self.nodes.is_some() && self.gpus_per_node.map_or(is_srun, |gpus| gpus == each);
+            let stated =
+                self.tasks_per_node.or(is_one_per_node.then_some(1)).map(|n| n.saturating_mul(min_nodes));
+            let is_explicit = match self.gpus {
+                Some(total) => {
+                    stated.map_or(self.nodes.is_none(), |tasks| tasks.saturating_mul(each) == total)
+                }
+                None => stated.is_some(),
+            };
+            if !is_explicit {
+                let tasks = shape.tasks.unwrap_or(shape.nodes.saturating_mul(shape.tasks_per_node));
+                return Err(format!(
+                    "--gpus-per-task needs a number of tasks, as in Slurm: add --ntasks={tasks}"
+                ));
+            }
+        }
+        let has_node_count = self.gpus.and(self.gpus_per_node).is_some() || shape.nodes <= min_nodes;
+        let option = match self {
+            _ if has_node_count => return Ok(()),
+            Self { tasks_per_gpu: Some(_), .. } => "--ntasks-per-gpu",
+            Self { tasks: None, tasks_per_node: Some(_), gpus: Some(_), .. } => {
+                "--gpus with --ntasks-per-node"
+            }
+            _ => return Ok(()),
+        };
+        Err(format!("{option} needs a number of nodes, as in Slurm: add --nodes={}", shape.nodes))
     }
 
     /// The shape of a job. `named` is the number of nodes in `--nodelist`.
@@ -149,6 +188,14 @@ impl Counts {
         let for_gpus = own.tasks_per_gpu.and(own.gpus).filter(|gpus| *gpus < job_nodes);
         let range = own.nodes.or(for_gpus.map(|gpus| (gpus, gpus))).or(inherited.nodes);
         let nodes = range.map_or(job_nodes, |(min, max)| job_nodes.clamp(min, max)).max(1);
+        if self.nodes.is_none()
+            && self.tasks.is_none()
+            && nodes < inherited.nodes.map_or(job_nodes, |(min, _)| min)
+        {
+            return Err(format!(
+                "the step's --gpus do not cover all of the job's nodes: add --nodes={nodes}"
+            ));
+        }
         own.nodes = range.map(|_| (nodes, nodes));
         let fits = |tasks: &u32| own.tasks_per_node.is_none_or(|each| *tasks <= each.saturating_mul(nodes));
         own.tasks = own.tasks.or(inherited.tasks.filter(fits));
@@ -241,6 +288,23 @@ mod tests {
         ] {
             let error = shape(words).unwrap_err();
             assert!(error.contains(expected), "{words}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_job_must_state_the_counts_that_slurm_does_not_derive() {
+        let check = |words, is_srun| {
+            let shape = counts(words).job(0, Capacity { tasks: 16, gpus: 4 }).unwrap();
+            counts(words).require_explicit(shape, 0, is_srun).err().unwrap_or_default()
+        };
+        for words in ["G=8 gpt=1", "N=2 tpn=4 gpt=1", "n=4 tpg=2", "N=2 gpn=2 gpt=2", "G=8 gpn=4 tpg=1"] {
+            assert_eq!(check(words, false), "", "{words}");
+        }
+        assert_eq!(check("N=2 gpt=1", true), "");
+        for (words, advice) in
+            [("N=2 gpt=1", "--ntasks=2"), ("n=8 tpg=1", "--nodes=2"), ("G=8 tpn=1", "--nodes=2")]
+        {
+            assert!(check(words, false).ends_with(advice), "{words}");
         }
     }
 

@@ -20,7 +20,7 @@ use scheduler_client::{
 };
 use scheduler_job::TaskLayout;
 use scheduler_job::steps::{BatchJob, Step, Want, run_with_files, session_client};
-use scheduler_job::variables::STEPS;
+use scheduler_job::variables::{GPUS_PER_TASK, STEPS};
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::os::fd::AsRawFd;
@@ -30,11 +30,10 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The options that apply to a job but not to a step: their ids and their names.
-const JOB_ONLY: [(&str, &str); 18] = [
+const JOB_ONLY: [(&str, &str); 17] = [
     ("account", "account"),
     ("begin", "begin"),
     ("comment", "comment"),
-    ("cpus_per_gpu", "cpus-per-gpu"),
     ("dependency", "dependency"),
     ("hold", "hold"),
     ("mail_type", "mail-type"),
@@ -147,6 +146,10 @@ pub(super) async fn srun(arguments: Vec<OsString>, global: &Global) -> Result<Ex
     refuse_components(&args.command)?;
     let options = &mut args.options;
     options.gpus.prefer_gres();
+    options.is_srun = true;
+    for pattern in options.output.iter_mut().chain(&mut options.error).filter(|pattern| *pattern == "none") {
+        *pattern = "/dev/null".into();
+    }
     if is_step || task.is_some() {
         if !is_step && (options.time.is_some() || args.wait.is_some()) {
             let message =
@@ -160,6 +163,16 @@ pub(super) async fn srun(arguments: Vec<OsString>, global: &Global) -> Result<Ex
             ("mem_per_cpu", "mem-per-cpu"),
             ("cpus_per_task", "cpus-per-task"),
         ];
+        // As in Slurm, --cpus-per-gpu applies to a step only through the GPUs of each task.
+        let inherited = variable(GPUS_PER_TASK).and_then(|gpus| gpus.parse().ok());
+        let counts = options.counts(true)?;
+        let gpus_per_task =
+            counts.gpus_per_task.or(inherited).filter(|_| is_step && counts.tasks_per_gpu.is_none());
+        if let Some((cpus, gpus)) = options.cpus_per_gpu.zip(gpus_per_task) {
+            options.cpus_per_task.get_or_insert(cpus.saturating_mul(gpus));
+        } else if options.cpus_per_gpu.is_some() {
+            options.ignored.hints.push("cpus-per-gpu");
+        }
         // The memory of a step in a container is not measured.
         let has_container = options.container(true)?.is_some();
         let is_ignored = |id: &str| !is_step || (has_container && id.starts_with("mem"));
@@ -213,8 +226,10 @@ async fn run_step(args: &Srun, job: &BatchJob, is_remote: bool) -> Result<ExitCo
 
 /// Submits a job and follows it. The job is cancelled if this process ends first.
 async fn run_job(args: Srun, context: &Context) -> Result<ExitCode> {
-    let needs_step = args.needs_step()?;
-    let mut spec = attached(build_spec(context, &args.options, args.command.clone(), None).await?, args.pty);
+    let mut spec = attached(build_spec(context, &args.options, args.command.clone(), None).await?, args.pty)?;
+    // Only a step can divide GPUs unevenly among the nodes.
+    let is_uneven = args.options.counts(false)?.gpus.is_some_and(|gpus| !gpus.is_multiple_of(spec.nodes));
+    let needs_step = args.needs_step()? || is_uneven;
     if needs_step {
         run_as_step(&mut spec, &args)?;
     }

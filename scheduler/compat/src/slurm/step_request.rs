@@ -3,6 +3,7 @@
 use super::gpus::Binding;
 use super::inputs::{inherited, variable};
 use super::options::JobOptions;
+use super::shape::Counts;
 use anyhow::Result;
 use firefly_context::Usage;
 use scheduler_job::steps::{BatchJob, StepGpus, Want};
@@ -15,6 +16,10 @@ pub(super) fn resources(options: &JobOptions, job: &BatchJob, want: Want) -> Res
     let allowed: Vec<u32> = (0..).take(hosts.len()).filter(|node| !without.contains(node)).collect();
     let job_nodes = u32::try_from(allowed.len()).unwrap_or(u32::MAX);
     let (own, mut inherited) = (options.counts(true)?, inherited(variable, job.default_tasks())?);
+    if own.tasks_per_gpu.is_some() && (inherited.gpus_per_task.is_some() || job.has_tasks_per_node()) {
+        let message = "cannot combine --ntasks-per-gpu with the job's --gpus-per-task or --ntasks-per-node: remove one of them";
+        return Err(Usage(message.into()).into());
+    }
     // Without a node count, a step can use whichever nodes other steps leave free.
     inherited.nodes = inherited.nodes.filter(|(nodes, _)| *nodes < job_nodes);
     if !without.is_empty() && own.nodes.is_none() {
@@ -28,13 +33,11 @@ pub(super) fn resources(options: &JobOptions, job: &BatchJob, want: Want) -> Res
     }
     let job_gpus = on_node("SLURM_GPUS_ON_NODE");
     let (counts, gpus) = own.step(inherited, job_nodes, job_gpus).map_err(Usage)?;
-    if let Some(tasks) = inherited.tasks.filter(|tasks| own.tasks.is_none() && counts.tasks != Some(*tasks)) {
-        eprintln!(
-            "srun: warning: the step's options override the job's {tasks} tasks, which Slurm 22.05 would run"
-        );
-    }
     let nodes = counts.nodes.map(|(nodes, _)| nodes);
     let used_nodes = nodes.unwrap_or(job_nodes).min(counts.tasks.unwrap_or(u32::MAX));
+    if let Some(behaviour) = slurm_deviation(own, inherited, counts, used_nodes) {
+        eprintln!("srun: warning: the step runs as its options say; Slurm 22.05 would {behaviour}");
+    }
     if !only.is_empty() {
         // As in Slurm, the list names nodes that the step must have, and does not limit it to them.
         let others: Vec<u32> = allowed.into_iter().filter(|node| !only.contains(node)).collect();
@@ -61,6 +64,26 @@ pub(super) fn resources(options: &JobOptions, job: &BatchJob, want: Want) -> Res
         without,
         ..want
     })
+}
+
+/// What Slurm does with a step where it disregards one of the step's `own` options. `counts` are the completed ones.
+fn slurm_deviation(own: Counts, inherited: Counts, counts: Counts, nodes: u32) -> Option<String> {
+    if let Some(tasks) = inherited.tasks.filter(|tasks| own.tasks.is_none() && counts.tasks != Some(*tasks)) {
+        return Some(format!("run the job's {tasks} tasks"));
+    }
+    let tasks = counts.tasks.unwrap_or(counts.tasks_per_node.unwrap_or(1).saturating_mul(nodes));
+    let of_job = inherited.gpus_per_node.map(|each| each.saturating_mul(nodes));
+    let of_job = of_job.or(inherited.gpus_per_task.map(|each| each.saturating_mul(tasks)));
+    if own.gpus_per_node.is_none() && own.gpus.zip(of_job).is_some_and(|(own, of_job)| own != of_job) {
+        return Some("apply the job's GPU options instead of --gpus".into());
+    }
+    let on_node = own.gpus_per_node.or(inherited.gpus_per_node);
+    let each = own.gpus_per_task.or(inherited.gpus_per_task.filter(|_| own.gpus_per_node.is_none()));
+    if each.is_some() && on_node > each && tasks < nodes.saturating_mul(2) {
+        return Some("give a node's only task all of its GPUs, despite --gpus-per-task".into());
+    }
+    let is_cyclic = own.nodes.and(own.tasks_per_gpu).is_some() && counts.tasks.or(on_node).is_none();
+    (is_cyclic && nodes > 1 && tasks > nodes).then(|| "alternate consecutive tasks between the nodes".into())
 }
 
 /// The positions of named nodes among the job's `hosts`.

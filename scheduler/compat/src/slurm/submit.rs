@@ -195,6 +195,7 @@ impl BatchScript {
             .into());
         }
         self.args.options.check(tool)?;
+        self.args.input.iter().try_for_each(|file| firefly_context::input::refuse_url(file.as_ref()))?;
         // Scripts that write other scripts have such lines on purpose, so this is not an error.
         if let Some(first) = self.script.ignored_lines.first() {
             eprintln!(
