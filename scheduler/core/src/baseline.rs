@@ -6,6 +6,7 @@
 //! This gives each job a baseline wait, and each job size a tail wait that few jobs exceed. A job
 //! that cannot be suspended is due once it has waited longer than its baseline. A suspendable job
 //! is late once its total wait reaches a fraction of the tail wait ([`crate::OrderBy::Due`]).
+//! The baseline knows each job by its [`Job::seniority`], so it follows a user's own order.
 
 use crate::job::Job;
 use crate::spec::JobSpec;
@@ -53,6 +54,8 @@ struct Run {
 
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
+    /// The real id of the job that has this seniority.
+    job: JobId,
     demand: Demand,
     turn: QueueKey,
     since: Nanos,
@@ -271,14 +274,14 @@ impl Baseline {
     }
 
     /// Queues a job that has become eligible to start.
-    pub(crate) fn arrive(&mut self, id: JobId, priority: i32, demand: Demand, now: Nanos) {
+    pub(crate) fn arrive(&mut self, id: JobId, job: JobId, priority: i32, demand: Demand, now: Nanos) {
         if self.running.contains_key(&id) {
             return;
         }
         let (since, was_head) = self.waiting.get(&id).map_or((now, false), |w| (w.since, w.was_head));
         self.drop_waiting(id);
         let turn = (-i64::from(priority), id);
-        self.waiting.insert(id, Waiting { demand, turn, since, was_head });
+        self.waiting.insert(id, Waiting { job, demand, turn, since, was_head });
         self.queued.entry(demand).or_default().insert(turn);
         self.arrivals.push(id);
     }
@@ -377,7 +380,7 @@ impl Baseline {
             }
             if let Some(waits) = self.waiting.get_mut(&first.1).filter(|w| !w.was_head) {
                 waits.was_head = true;
-                begun.push((first.1, millis(now.since(waits.since))));
+                begun.push((waits.job, millis(now.since(waits.since))));
             }
             match head {
                 Some(head) => self.head = Some(head),
@@ -401,7 +404,7 @@ impl Baseline {
         }
         self.histograms[size].add(waited);
         if !waits.was_head {
-            begun.push((id, waited));
+            begun.push((waits.job, waited));
         }
         self.run(id, waits.demand, nodes, now);
         if let Some(ran) = self.over.remove(&id) {
@@ -510,11 +513,11 @@ mod tests {
     #[test]
     fn jobs_start_by_age_and_short_ones_are_backfilled() {
         let mut baseline = baseline(3);
-        baseline.arrive(JobId(1), 0, gang(2, 1_000), at(0));
+        baseline.arrive(JobId(1), JobId(1), 0, gang(2, 1_000), at(0));
         assert_eq!(begun(&mut baseline, 0), [(1, 0)]);
-        baseline.arrive(JobId(2), 0, gang(3, 0), at(10));
-        baseline.arrive(JobId(3), 0, gang(1, 2_000), at(10));
-        baseline.arrive(JobId(4), 0, gang(1, 100), at(10));
+        baseline.arrive(JobId(2), JobId(2), 0, gang(3, 0), at(10));
+        baseline.arrive(JobId(3), JobId(3), 0, gang(1, 2_000), at(10));
+        baseline.arrive(JobId(4), JobId(4), 0, gang(1, 100), at(10));
         // The second job reaches the head and waits. The last is backfilled, because it ends before
         // the first.
         assert_eq!(begun(&mut baseline, 10), [(2, 0), (4, 0)]);
@@ -530,9 +533,9 @@ mod tests {
     #[test]
     fn a_job_that_ran_early_still_takes_its_run_time() {
         let mut baseline = baseline(1);
-        baseline.arrive(JobId(1), 0, gang(1, 0), at(0));
-        baseline.arrive(JobId(2), 0, gang(1, 0), at(0));
-        baseline.arrive(JobId(3), 0, gang(1, 0), at(0));
+        baseline.arrive(JobId(1), JobId(1), 0, gang(1, 0), at(0));
+        baseline.arrive(JobId(2), JobId(2), 0, gang(1, 0), at(0));
+        baseline.arrive(JobId(3), JobId(3), 0, gang(1, 0), at(0));
         begun(&mut baseline, 0);
         // The second job really ran before the first had finished.
         baseline.ended(JobId(2), Duration::from_secs(30), at(40));

@@ -97,8 +97,8 @@ impl Core {
             return self.watch_due(id, now);
         }
         let demand = self.demand(job);
-        let (group, priority) = (job.spec.group.clone(), job.priority);
-        self.baseline_of(group).arrive(id, priority, demand, now.mono);
+        let (group, seniority, priority) = (job.spec.group.clone(), job.seniority(), job.priority);
+        self.baseline_of(group).arrive(seniority, id, priority, demand, now.mono);
     }
 
     /// Rebuilds the baseline from the current jobs. Jobs that have run, or that already have a
@@ -119,6 +119,7 @@ impl Core {
                 continue;
             }
             job.by_age_ms.get_or_insert(job.waited_ms);
+            let seniority = job.seniority();
             if job.spec.suspendable && self.queue.contains(id) {
                 // Its queue position depends on its lateness, so let the timer recompute it.
                 job.next_step = now.mono;
@@ -127,7 +128,7 @@ impl Core {
             let demand = self.jobs.get(&id).map(|job| (self.demand(job), job.spec.group.clone()));
             if let Some((demand, group)) = demand {
                 let since = Nanos(now.mono.0.saturating_sub(ran.saturating_mul(1_000_000)));
-                self.baseline_of(group).restore(id, demand, since);
+                self.baseline_of(group).restore(seniority, demand, since);
             }
             self.watch_due(id, now);
         }

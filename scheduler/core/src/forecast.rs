@@ -1,234 +1,275 @@
-//! Expected start times of queued jobs, for display only.
+//! The forecast of the order and the times in which queued jobs start.
 //!
-//! The forecast books nodes for each job in queue order, and assumes that jobs run until their time
-//! limits. If the policy backfills, a job may use a gap before an earlier booking. The forecast
-//! ignores future submissions, and preemption by any job but the first.
+//! It is a dry run: a copy of the core takes the events that follow if nothing new arrives, so the
+//! forecast comes from the very decisions that start jobs. Ranks start and stop at once, and each
+//! job succeeds at its time limit. A job without a limit ends only when nothing else is left to
+//! happen, and the starts after that have a position but no time.
 
-use crate::amount::Amount;
-use crate::job::{Job, Stage};
-use crate::node::Node;
-use crate::policy::Backfill;
+use crate::event::{Answer, Decision, Event, Order, RankReport, Reported};
+use crate::job::{Exit, Stage};
+use crate::policy::Policy;
 use crate::spec::JobSpec;
 use crate::state::Core;
 use crate::time::{Now, millis};
-use firefly_types::{JobId, NodeId};
-use std::collections::{BTreeMap, BTreeSet};
+use crate::timers::Timer;
+use firefly_types::{AttemptEpoch, JobId, Nanos, NodeId};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-/// The end of a job without a time limit.
-const UNKNOWN: u64 = u64::MAX;
-/// The limits on jobs, and on the profile steps visited. The forecast blocks scheduling while it runs.
-const MAX_JOBS: usize = 500;
-const MAX_VISITS: usize = 1_000_000;
+/// The limit on a dry run, counted in events, decisions and the running jobs that a pass may visit.
+const MAX_WORK: usize = 50_000;
+/// How long after a start a preemption or a delay is awaited, before a job without a limit is taken to end. It is
+/// shorter than the default bound on waits, which would otherwise put all jobs into the order of their age.
+const MAX_LOOKAHEAD: Duration = Duration::from_hours(12);
+/// The time that passes with the end of a job without a limit, so that fair share counts it.
+const ASSUMED_RUN_TIME: Duration = Duration::from_mins(1);
+/// How long an idle cluster is followed. It is shorter than a drain, which is maintenance without an end.
+const MAX_IDLE_TIME: Duration = Duration::from_hours(365 * 24);
+const NEVER: Nanos = Nanos(u64::MAX);
 
 /// When and where a job is expected to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpectedStart {
-    /// The job, or the id that a new job would get.
-    pub job: JobId,
-    /// The time from now.
-    pub wait: Duration,
-    /// The nodes that are free first.
-    pub nodes: BTreeSet<NodeId>,
+    /// Its position among the queued jobs of its group, from 1.
+    pub position: u32,
+    /// `None` if it depends on a job without a time limit.
+    pub unix_ms: Option<u64>,
+    pub nodes: Vec<NodeId>,
 }
 
-/// The future allocation of one node. Times are milliseconds from now.
-struct Profile<'a> {
-    node: &'a Node,
-    /// Each time at which the allocated amount changes, with the new amount. The first time is 0.
-    steps: Vec<(u64, Amount)>,
-}
+/// The queued jobs that start within a dry run.
+pub type Forecast = BTreeMap<JobId, ExpectedStart>;
 
-impl Profile<'_> {
-    fn size_of(&self, job: &Job) -> Amount {
-        if job.spec.whole() { self.node.record.info.amount() } else { job.spec.request() }
-    }
-
-    /// The first time, not before `start`, from which the job fits for `duration`.
-    fn earliest_start(&self, job: &Job, mut start: u64, duration: u64) -> u64 {
-        let (capacity, size) = (self.node.record.info.amount(), self.size_of(job));
-        for (index, (time, allocated)) in self.steps.iter().enumerate() {
-            if *time >= start.saturating_add(duration) {
-                break;
-            }
-            if !allocated.plus(&size).fits(&capacity) {
-                start = start.max(self.steps.get(index + 1).map_or(UNKNOWN, |(next, _)| *next));
-            }
-        }
-        start
-    }
-
-    fn book(&mut self, job: &Job, start: u64, end: u64) {
-        let (size, first, last) = (self.size_of(job), self.step_at(start), self.step_at(end));
-        self.steps[first..last].iter_mut().for_each(|(_, allocated)| *allocated = allocated.plus(&size));
-    }
-
-    /// The index of the step that begins at `time`, which is inserted if necessary.
-    fn step_at(&mut self, time: u64) -> usize {
-        self.steps.binary_search_by_key(&time, |(time, _)| *time).unwrap_or_else(|index| {
-            self.steps.insert(index, (time, self.steps[index - 1].1));
-            index
-        })
-    }
-}
-
-/// How long a job can still hold its nodes once it has them.
-fn remaining_ms(job: &Job, now: Now) -> u64 {
-    let ms = match (job.attempt().map(|attempt| attempt.stage), job.time_limit_ms()) {
-        (Some(Stage::Suspending | Stage::Ending), _) => job.spec.grace_ms.into(),
-        (_, 0) => UNKNOWN,
-        (_, limit) => limit.saturating_sub(job.ran(now.mono)),
-    };
-    ms.max(1)
-}
-
-struct Forecast<'a> {
-    profiles: Vec<Profile<'a>>,
-    visits: usize,
+/// A copy of the core that can run ahead on another thread.
+pub struct DryRun {
+    core: Core,
     now: Now,
-}
-
-impl Forecast<'_> {
-    /// The first time at which enough of the `candidates` are free together, and those nodes. `None`
-    /// if there are too few candidates, or after [`MAX_VISITS`].
-    fn earliest_nodes(&mut self, job: &Job, candidates: &[usize]) -> Option<(u64, Vec<usize>)> {
-        let last = (job.spec.nodes as usize).checked_sub(1).filter(|last| *last < candidates.len())?;
-        let (mut start, duration) = (0, remaining_ms(job, self.now));
-        while self.visits < MAX_VISITS {
-            let earliest = |&index: &usize| {
-                self.visits += self.profiles[index].steps.len();
-                (self.profiles[index].earliest_start(job, start, duration), index)
-            };
-            let mut starts: Vec<(u64, usize)> = candidates.iter().map(earliest).collect();
-            start = starts.select_nth_unstable(last).1.0;
-            starts.truncate(last + 1);
-            // A node that is free earlier may be booked again by then, which needs another round.
-            if start == UNKNOWN || starts.iter().all(|(time, _)| *time == start) {
-                return Some((start, starts.into_iter().map(|(_, index)| index).collect()));
-            }
-        }
-        None
-    }
+    /// The jobs whose ranks have yet to start or stop.
+    ordered: VecDeque<JobId>,
+    /// The ends of attempts, including those that have been preempted since.
+    ends: BTreeSet<(Nanos, JobId, AttemptEpoch)>,
+    /// The end of [`MAX_LOOKAHEAD`]. `None` once a job without a limit has been taken to end.
+    lookahead: Option<Nanos>,
 }
 
 impl Core {
-    /// The expected waits of the first jobs of `queue`, which is a group's [`Core::queue_order`].
-    /// A job is left out if it waits for a job without a time limit, for a quota, for its array or
-    /// for more nodes.
-    pub fn expected_waits(&self, queue: &[JobId], now: Now) -> BTreeMap<JobId, Duration> {
-        let starts = self.forecast(queue.iter().filter_map(|id| self.jobs.get(id)), now);
-        starts.into_iter().map(|start| (start.job, start.wait)).collect()
+    /// Copies the state without the finished jobs, of which there can be millions.
+    pub fn dry_run(&self, now: Now) -> DryRun {
+        let awaited = self.dependents.targets().flat_map(|id| self.members(id)).map(|job| job.id);
+        let jobs = self.queue.jobs().chain(self.waiting.iter().chain(&self.active).copied()).chain(awaited);
+        let is_needed = |timer: &Timer| match timer {
+            Timer::Silence(node) => self.nodes.get(node).is_some_and(|node| !node.connected),
+            _ => true,
+        };
+        let core = Core {
+            // Connected nodes stay in service without heartbeats, and no job is removed.
+            policy: Policy {
+                silent_after_ms: 0,
+                finished_retention_ms: u64::MAX,
+                max_finished_jobs: usize::MAX,
+                ..self.policy.clone()
+            },
+            jobs: self.jobs.subset(jobs.collect()),
+            timers: self.timers.filtered(is_needed),
+            keys: Default::default(),
+            finished: Default::default(),
+            accounts: Default::default(),
+            nodes: self.nodes.clone(),
+            census: self.census.clone(),
+            queue: self.queue.clone(),
+            waiting: self.waiting.clone(),
+            active: self.active.clone(),
+            unfenced: self.unfenced.clone(),
+            opportunistic: self.opportunistic.clone(),
+            growing: self.growing.clone(),
+            gathering: self.gathering.clone(),
+            crossing: self.crossing.clone(),
+            arrays: self.arrays.clone(),
+            dependents: self.dependents.clone(),
+            unsaved: self.unsaved.clone(),
+            capacity: self.capacity.clone(),
+            users: self.users.clone(),
+            limits: self.limits.clone(),
+            ledger: self.ledger.clone(),
+            heads: self.heads.clone(),
+            reservations: self.reservations.clone(),
+            claims: self.claims.clone(),
+            asked: self.asked.clone(),
+            tried: self.tried.clone(),
+            baselines: self.baselines.clone(),
+            spans: self.spans.clone(),
+            windows: self.windows.clone(),
+            validations: self.validations.clone(),
+            auto_cordons: self.auto_cordons.clone(),
+            awake: self.awake.clone(),
+            #[cfg(test)]
+            reached: Default::default(),
+            ..*self
+        };
+        let lookahead = Some(now.mono.after(MAX_LOOKAHEAD));
+        DryRun { core, now, ordered: VecDeque::new(), ends: BTreeSet::new(), lookahead }
+    }
+}
+
+impl DryRun {
+    /// The starts of the queued jobs.
+    pub fn forecast(mut self) -> Forecast {
+        let queued = self.core.queue.jobs().collect();
+        let decisions = self.core.step(Event::Tick, self.now);
+        self.run(queued, decisions)
     }
 
-    /// The expected start of a job if it were submitted now, behind the queued jobs of its priority.
-    pub fn expected_start_of_new(&self, spec: &JobSpec, now: Now) -> Option<ExpectedStart> {
-        if spec.hold || !spec.after.is_empty() {
-            return None;
-        }
-        let new = Job::new(JobId(self.next_job), spec.clone().into(), now);
-        let queue = self.queue_order(&spec.group, now);
-        let ahead =
-            queue.iter().filter_map(|id| self.jobs.get(id)).filter(|job| job.priority >= new.priority);
-        let start = self.forecast(ahead.chain([&new]), now).pop().filter(|start| start.job == new.id)?;
-        Some(ExpectedStart { wait: start.wait.max(spec.too_early_by(now.unix_ms)), ..start })
+    /// The id and the start of a job, or of the first job of an array, if it were submitted now.
+    pub fn start_of_new(mut self, spec: JobSpec) -> Option<(JobId, ExpectedStart)> {
+        let spec =
+            JobSpec { array: 0, array_numbers: String::new(), array_parallel: 0, pins: Vec::new(), ..spec };
+        let decisions = self.core.step(Event::Submit { spec, key: String::new() }, self.now);
+        let Some(&Decision::Answer(Answer::Job(id))) = decisions.last() else { return None };
+        self.run([id].into(), decisions).pop_first()
     }
 
-    fn forecast<'a>(&self, queue: impl Iterator<Item = &'a Job>, now: Now) -> Vec<ExpectedStart> {
-        let (mut starts, mut queue) = (Vec::new(), queue.take(MAX_JOBS).peekable());
-        let Some(&first) = queue.peek() else { return starts };
-        let usable = |node: &&Node| node.in_service() && node.record.info.group == first.spec.group;
-        let profiles = self.nodes.values().filter(usable).map(|node| self.profile(node, now)).collect();
-        let mut forecast = Forecast { profiles, visits: 0, now };
-        let backfills = !matches!(self.policy.backfill, Backfill::None | Backfill::Unreserved);
-        for job in queue {
-            let placement = self.expected_placement(job, &mut forecast);
-            if forecast.visits >= MAX_VISITS {
-                break;
-            }
-            let Some((mut start, nodes)) = placement else { continue };
-            if job.id == first.id {
-                // The explanation also knows when running jobs can be preempted.
-                let latest = self.explain(job.id, now).and_then(|explanation| explanation.latest);
-                start = start.min(latest.map_or(UNKNOWN, millis));
-            }
-            // Nothing can be backfilled before a start that is unknown.
-            let reserved_from = if backfills && start != UNKNOWN { start } else { 0 };
-            for &index in &nodes {
-                forecast.profiles[index].book(
-                    job,
-                    reserved_from,
-                    start.saturating_add(remaining_ms(job, now)),
-                );
-            }
-            if start != UNKNOWN {
-                let nodes = nodes.iter().map(|&index| forecast.profiles[index].node.record.id).collect();
-                starts.push(ExpectedStart { job: job.id, wait: Duration::from_millis(start), nodes });
-            }
+    /// Runs until the `awaited` jobs have started. `decisions` are those of the first event.
+    fn run(mut self, mut awaited: BTreeSet<JobId>, mut decisions: Vec<Decision>) -> Forecast {
+        let (mut forecast, mut positions, mut work) = (Forecast::new(), BTreeMap::new(), 0);
+        for id in self.core.active.clone() {
+            self.follow(id);
         }
-        starts
+        loop {
+            work += 1 + decisions.len() + if decisions.is_empty() { 0 } else { self.core.active.len() / 8 };
+            for decision in decisions {
+                let Decision::Order { order, .. } = decision else { continue };
+                let id = order.key().job;
+                self.follow(id);
+                if matches!(order, Order::Prepare { .. })
+                    && awaited.remove(&id)
+                    && let Some(job) = self.core.job(id)
+                {
+                    let position = positions.entry(job.spec.group.clone()).or_insert(0);
+                    *position += 1;
+                    self.lookahead = self.lookahead.map(|_| self.now.mono.after(MAX_LOOKAHEAD));
+                    let unix_ms = self.lookahead.map(|_| self.now.unix_ms);
+                    let nodes = job.attempt().into_iter().flat_map(|a| &a.seats).map(|s| s.node).collect();
+                    forecast.insert(id, ExpectedStart { position: *position, unix_ms, nodes });
+                }
+            }
+            if awaited.is_empty() || work >= MAX_WORK {
+                return forecast;
+            }
+            let Some(event) = self.next_event() else { return forecast };
+            decisions = self.core.step(event, self.now);
+        }
     }
 
-    fn profile<'a>(&self, node: &'a Node, now: Now) -> Profile<'a> {
-        let mut profile = Profile { node, steps: vec![(0, Amount::default())] };
-        for job in node.jobs().filter_map(|id| self.jobs.get(&id)) {
-            profile.book(job, 0, remaining_ms(job, now));
+    /// Plans what the ranks of a job do next.
+    fn follow(&mut self, id: JobId) {
+        let Some(job) = self.core.jobs.get_mut(&id) else { return };
+        // A job succeeds just before its limit would end it.
+        let left = (job.spec.time_limit_ms > 0).then(|| job.unused_limit_ms().saturating_sub(1));
+        let Some(attempt) = job.attempts.last_mut() else { return };
+        match attempt.stage {
+            Stage::Preparing | Stage::Suspending | Stage::Ending => {
+                self.ordered.extend((self.ordered.back() != Some(&id)).then_some(id));
+            }
+            Stage::Running => {
+                // It reports no progress here, which must not count as a hang.
+                attempt.progress_at = NEVER;
+                let end = left.map_or(NEVER, |ms| attempt.running_since.after(Duration::from_millis(ms)));
+                self.ends.insert((end, id, attempt.epoch));
+            }
+            Stage::Ended => {}
         }
-        profile
     }
 
-    /// The earliest start of a job, and the indices of its nodes. `None` if free nodes alone would
-    /// not let it start.
-    fn expected_placement(&self, job: &Job, forecast: &mut Forecast<'_>) -> Option<(u64, Vec<usize>)> {
-        self.own_limits(job, false).ok()?;
-        let (request, barred) = (job.spec.request(), self.barred_nodes(job, forecast.now));
-        let mut zones: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-        forecast.visits += forecast.profiles.len();
-        for (index, &Profile { node, .. }) in forecast.profiles.iter().enumerate() {
-            if request.fits(&node.record.info.amount()) && !barred.contains(&node.record.id) {
-                zones.entry(&node.record.info.place.zone).or_default().push(index);
-            }
+    /// Advances the clock to the next event. `None` if nothing happens any more.
+    fn next_event(&mut self) -> Option<Event> {
+        while let Some(id) = self.ordered.pop_front() {
+            let state = match self.core.job(id)?.attempt()?.stage {
+                Stage::Preparing => Reported::Prepared,
+                Stage::Suspending | Stage::Ending => exit(self.core.policy.suspended_exit_code),
+                Stage::Running | Stage::Ended => continue,
+            };
+            return self.reports(id, &state);
         }
-        let in_one_zone = zones.values().filter_map(|zone| forecast.earliest_nodes(job, zone)).min();
-        if in_one_zone.is_some() || job.spec.one_zone || self.policy.cross_zone_jobs == 0 {
-            return in_one_zone;
+        while let Some(&(_, id, epoch)) = self.ends.first()
+            && self.core.job(id)?.attempt().is_none_or(|a| a.epoch != epoch || a.stage != Stage::Running)
+        {
+            self.ends.pop_first();
         }
-        forecast.earliest_nodes(job, &zones.into_values().flatten().collect::<Vec<_>>())
+        let end = match self.ends.first() {
+            Some((NEVER, ..)) => self.lookahead.unwrap_or(self.now.mono),
+            Some((end, ..)) => *end,
+            None => self.now.mono.after(MAX_IDLE_TIME),
+        };
+        if let Some(deadline) = self.core.next_deadline().filter(|deadline| *deadline < end) {
+            self.advance(deadline);
+            return Some(Event::Tick);
+        }
+        let (end, id, _) = self.ends.pop_first()?;
+        self.lookahead = self.lookahead.filter(|_| end != NEVER);
+        self.advance(if end == NEVER { self.now.mono.after(ASSUMED_RUN_TIME) } else { end });
+        self.reports(id, &exit(0))
     }
+
+    /// Advances both clocks by whole milliseconds, so that they stay together.
+    fn advance(&mut self, to: Nanos) {
+        let ms = millis(to.since(self.now.mono) + Duration::from_nanos(999_999));
+        self.now.mono = self.now.mono.after(Duration::from_millis(ms));
+        self.now.unix_ms = self.now.unix_ms.saturating_add(ms);
+    }
+
+    /// The same report from all live ranks of a job. A report from a lost node would bring that node back.
+    fn reports(&self, id: JobId, state: &Reported) -> Option<Event> {
+        let job = self.core.job(id)?;
+        let is_heard = |node| self.core.node(node).is_some_and(|node| node.connected && node.heard);
+        let ranks = job.attempt()?.ranks.iter().filter(|slot| slot.state.is_live() && is_heard(slot.node));
+        let reports = ranks.map(|slot| {
+            let report =
+                RankReport { key: job.key_of(slot.rank), state: state.clone(), pid: 0, master_port: 1 };
+            Event::Rank { node: slot.node, report, more: false }
+        });
+        Some(Event::Each(reports.collect()))
+    }
+}
+
+fn exit(code: i32) -> Reported {
+    Reported::Exited(Exit { code: Some(code), ..Exit::default() })
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::policy::{Backfill, Policy};
     use crate::unit_tests::{Bench, spec};
-    use crate::{Event, JobSpec};
+    use crate::{Event, HOUR_MS, JobSpec, Policy, Preset};
     use firefly_types::{JobId, NodeId};
 
     /// Submits a job with a time limit in hours. 0 means none.
     fn submit(bench: &mut Bench, nodes: u32, slots: u32, hours: u64) -> JobId {
-        bench.submit_spec(JobSpec { time_limit_ms: hours * 3_600_000, ..spec(nodes, slots, 0, 0) })
+        bench.submit_spec(JobSpec { time_limit_ms: hours * HOUR_MS, ..spec(nodes, slots, 0, 0) })
     }
 
-    /// The expected wait of each job in hours, if they are queued in this order.
-    fn hours<const N: usize>(bench: &Bench, queue: [JobId; N]) -> [Option<u64>; N] {
-        let waits = bench.core.expected_waits(&queue, bench.now);
-        queue.map(|id| waits.get(&id).map(|wait| wait.as_secs() / 3_600))
+    fn hours(unix_ms: u64) -> u64 {
+        (unix_ms + HOUR_MS / 2) / HOUR_MS
+    }
+
+    /// The position of each job, and its expected wait in hours.
+    fn starts<const N: usize>(bench: &Bench, jobs: [JobId; N]) -> [Option<(u32, Option<u64>)>; N] {
+        let forecast = bench.core.dry_run(bench.now).forecast();
+        jobs.map(|id| forecast.get(&id).map(|start| (start.position, start.unix_ms.map(hours))))
     }
 
     #[test]
     fn a_job_starts_when_the_jobs_ahead_of_it_reach_their_limits() {
-        for (backfill, short_wait) in [(Backfill::Easy, 1), (Backfill::Unreserved, 9)] {
-            let mut b = Bench::with(Policy { backfill, ..Policy::default() }, &[2, 2]);
+        for (preset, expected) in
+            [(Preset::Easy, [(2, 3), (3, 5), (1, 1)]), (Preset::Fifo, [(1, 3), (2, 5), (3, 5)])]
+        {
+            let mut b = Bench::with(Policy { preset: Some(preset), ..Policy::default() }, &[2, 2]);
             for limit in [1, 3] {
                 let job = submit(&mut b, 1, 2, limit);
                 b.run(job);
             }
-            let gang = submit(&mut b, 2, 2, 2);
-            let [a, c, d, e, long, short] = [4, 5, 6, 7, 3, 1].map(|limit| submit(&mut b, 1, 1, limit));
-            // Four jobs share the two nodes after the gang. The fifth follows the shortest of them,
-            // unless it fits into the gap before the gang.
-            assert_eq!(hours(&b, [gang, a, c, d, e, long]), [3, 5, 5, 5, 5, 9].map(Some));
-            assert_eq!(hours(&b, [gang, a, c, d, e, short])[5], Some(short_wait));
-            assert_eq!(hours(&b, [a, gang]), [Some(1), Some(5)]);
+            // Only the last job fits into the gap before the gang.
+            let jobs =
+                [(2, 2, 2), (1, 1, 3), (1, 1, 1)].map(|(n, slots, limit)| submit(&mut b, n, slots, limit));
+            assert_eq!(starts(&b, jobs), expected.map(|(position, wait)| Some((position, Some(wait)))));
         }
     }
 
@@ -239,26 +280,27 @@ mod tests {
         b.run(running);
         let queued = submit(&mut b, 2, 1, 2);
         let expected = |spec: JobSpec| {
-            let start = b.core.expected_start_of_new(&spec, b.now)?;
-            Some((start.job.0 - queued.0, start.wait.as_secs() / 3_600, start.nodes.len()))
+            let (id, start) = b.core.dry_run(b.now).start_of_new(spec)?;
+            Some((id.0 - queued.0, hours(start.unix_ms?), start.nodes.len()))
         };
         assert_eq!(expected(spec(2, 1, 0, 0)), Some((1, 3, 2)));
         assert_eq!(expected(spec(1, 1, 5, 0)), Some((1, 1, 1)));
-        let begin_unix_ms = b.now.unix_ms + 7 * 3_600_000;
+        assert_eq!(expected(JobSpec { user_rank: -1, ..spec(2, 1, 0, 0) }), Some((1, 1, 2)));
+        let begin_unix_ms = b.now.unix_ms + 7 * HOUR_MS;
         assert_eq!(expected(JobSpec { begin_unix_ms, ..spec(1, 1, 0, 0) }), Some((1, 7, 1)));
         assert_eq!(expected(JobSpec { hold: true, ..spec(1, 1, 0, 0) }), None);
         assert_eq!(expected(spec(3, 1, 0, 0)), None);
     }
 
     #[test]
-    fn there_is_no_forecast_behind_a_job_without_a_limit_or_without_enough_nodes() {
-        let mut b = Bench::with(Policy::default(), &[1, 1]);
-        let running = submit(&mut b, 2, 1, 1);
+    fn there_is_no_time_behind_a_job_without_a_limit_and_no_start_without_enough_nodes() {
+        let mut b = Bench::with(Policy { agent_lease_ms: HOUR_MS, ..Policy::default() }, &[1, 1]);
+        let running =
+            b.submit_spec(JobSpec { time_limit_ms: HOUR_MS, progress_timeout_ms: 1_000, ..spec(2, 1, 0, 0) });
         b.run(running);
-        let [gang, unlimited, behind] =
-            [(2, 1), (1, 0), (1, 1)].map(|(n, limit)| submit(&mut b, n, 1, limit));
-        assert_eq!(hours(&b, [gang, unlimited, behind]), [Some(1), Some(2), Some(2)]);
+        let jobs = [(2, 1), (1, 0), (1, 1)].map(|(n, limit)| submit(&mut b, n, 1, limit));
+        assert_eq!(starts(&b, jobs), [Some((1, Some(1))), Some((2, Some(2))), Some((3, Some(2)))]);
         b.step(Event::Cordon { node: NodeId(2), cordon: true, reason: "fan".into() });
-        assert_eq!(hours(&b, [gang, unlimited, behind]), [None, Some(1), None]);
+        assert_eq!(starts(&b, jobs), [None, Some((1, Some(1))), Some((2, None))]);
     }
 }

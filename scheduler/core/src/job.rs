@@ -100,6 +100,9 @@ pub struct Job {
     /// Milliseconds that it would have waited if all went by age, once that time has come.
     #[serde(default)]
     pub by_age_ms: Option<u64>,
+    /// The job whose age it has in the queue, after an exchange between jobs that their user has ranked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seniority: Option<JobId>,
     /// Its last attempt was ended by a fault that is not its own: it goes before its equals and
     /// may use standbys.
     pub recovering: bool,
@@ -205,6 +208,7 @@ impl Job {
             waiting_unix_ms: 0,
             waited_ms: 0,
             by_age_ms: None,
+            seniority: None,
             recovering: false,
             suspensions: 0,
             suspended_unix_ms: Vec::new(),
@@ -231,6 +235,11 @@ impl Job {
     /// The id of the job's array, or the job's own id if it belongs to none.
     pub fn array_or_id(&self) -> JobId {
         self.array.map_or(self.id, |(first, _)| first)
+    }
+
+    /// The id by which the queue and the baseline judge its age.
+    pub(crate) fn seniority(&self) -> JobId {
+        self.seniority.unwrap_or(self.id)
     }
 
     /// The part of the time limit that finished attempts have not used. 0 without a limit.

@@ -38,6 +38,7 @@ pub(crate) struct Jobs {
 pub(crate) struct Holder {
     pub(crate) job: JobId,
     pub(crate) priority: i32,
+    pub(crate) user_rank: i32,
     /// Size of the gang.
     pub(crate) nodes: u32,
     /// Seats that are not given back, and thousandths of nodes that they keep from others.
@@ -68,6 +69,7 @@ impl Holder {
         Self {
             job: job.id,
             priority: job.priority,
+            user_rank: job.spec.user_rank,
             nodes: job.nodes(),
             seats: attempt.tally.seats,
             milli: attempt.tally.milli,
@@ -114,6 +116,12 @@ impl Jobs {
         }
         let (id, spec) = (job.id, job.spec.clone());
         self.recount(&spec.user, id, |all| all.insert(id, job));
+    }
+
+    /// A copy of some jobs, among them all that hold nodes. It does not list them by user.
+    pub(crate) fn subset(&self, ids: BTreeSet<JobId>) -> Self {
+        let all = ids.into_iter().filter_map(|id| Some((id, self.all.get(&id)?.clone()))).collect();
+        Self { all, holders: self.holders.clone(), ..Self::default() }
     }
 
     /// Replaces a job's specification. Its user must stay the same.

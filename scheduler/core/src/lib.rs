@@ -36,7 +36,7 @@
 //! | indexes and estimates | `jobs`, `queue`, `capacity`, `quota`, `users`, `baseline`, `run_times`, `finished`, `pass_state` |
 //! | state | `state`, which defines [`Core`] |
 //! | decisions | the modules that add methods to [`Core`] |
-//! | event handling | `machine`, which defines [`Core::step`] |
+//! | event handling | `machine`, which defines [`Core::step`]; `forecast` and `replay`, which call it |
 //!
 //! # Who decides what
 //!
@@ -44,6 +44,7 @@
 //! | --- | --- |
 //! | `array` | what is wanted of, and waits for, many jobs as one |
 //! | `order` | who goes first: rules that a site names and orders |
+//! | `own_order` | which of a user's jobs takes the user's turn |
 //! | `fair`, `users` | who has had how much lately |
 //! | `baseline`, `due` | how long each would wait if all went by age, and who has waited longer |
 //! | `quota` | who may hold how much |
@@ -63,6 +64,7 @@
 //! | `restart`, `faults` | what follows from an end, whom to blame, when to stop trying |
 //! | `why` | what binds, and the smallest change that helps |
 //! | `overview` | what the site's nodes do, and for whom some are kept |
+//! | `forecast` | who starts when, if nothing new arrives |
 //! | `replay` | what would have been decided otherwise |
 //!
 //! # Promises
@@ -84,6 +86,7 @@
 //! * **bounded wait**: a job that has waited `overdue_after_ms` goes before all others, oldest
 //!   first, and nobody takes the nodes that the first of them waits for. Where nodes can suspend it
 //!   starts one quantum and one grace later at most; elsewhere when those on its nodes end;
+//! * **one order**: a forecast has the order of the starts that follow (`sim_tests/predictions.rs`);
 //! * **accounts**: what a user is charged is the sum of the intervals that its seats were held;
 //! * **intent before effect**: within one step every [`Decision::Persist`] precedes every
 //!   [`Decision::Order`]; a driver that makes the former durable first, those of one step as one
@@ -175,6 +178,7 @@ mod node;
 mod node_loss;
 mod order;
 mod overview;
+mod own_order;
 mod pack;
 mod pass;
 mod pass_state;
@@ -249,7 +253,7 @@ pub use fault_actions::{
     HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction, NODE_LOSS_ACTIONS, NodeLossAction,
     Observation, RepeatedFailure,
 };
-pub use forecast::ExpectedStart;
+pub use forecast::{DryRun, ExpectedStart, Forecast};
 pub use health::REQUESTED_CHECKS;
 pub use job::{
     Attempt, EndCause, Exit, Job, JobState, Opportunistic, RankSlot, RankState, Seat, Stage, Suspend,

@@ -1,4 +1,4 @@
-//! The step machine: passes each event and timer to its handler, and collects the decisions. No other module uses it.
+//! The step machine: passes each event and timer to its handler, and collects the decisions.
 
 use crate::event::{Answer, Decision, Event, Record};
 use crate::job::Stage;

@@ -81,7 +81,7 @@ impl OrderBy {
             OrderBy::Recovering => i64::from(!job.recovering),
             OrderBy::TimeSlice => i64::from(used()),
             OrderBy::UserRank => i64::from(job.spec.user_rank),
-            OrderBy::Age => signed(job.id.0),
+            OrderBy::Age => signed(job.seniority().0),
             OrderBy::Smallest => (i64::from(job.spec.nodes) << 16) + i64::from(job.spec.ranks_per_node),
             OrderBy::Attained => {
                 i64::from(u64::BITS - (job.had_ms().saturating_mul(job.nodes().into()) >> 20).leading_zeros())

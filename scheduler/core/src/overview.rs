@@ -1,6 +1,7 @@
 //! Capacity summary per node group: what is used, reserved, free and unavailable.
 
 use crate::amount::Amount;
+use crate::forecast::Forecast;
 use crate::job::Stage;
 use crate::node::{Node, NodeState};
 use crate::state::Core;
@@ -43,7 +44,7 @@ pub struct Pool {
     /// The number of jobs that wait only for resources.
     pub waiting: usize,
     /// The job at the head of the queue, for which nodes are reserved.
-    pub next: Option<JobId>,
+    pub head: Option<JobId>,
 }
 
 impl Core {
@@ -64,7 +65,7 @@ impl Core {
         }
         for (group, pool) in &mut pools {
             pool.waiting = self.queue.classes_of(group).map(|(.., jobs)| jobs).sum();
-            pool.next = self.heads.get(group).copied().filter(|head| self.queue.contains(*head));
+            pool.head = self.heads.get(group).copied().filter(|head| self.queue.contains(*head));
             pool.standbys = self.policy.standbys(group) as usize;
         }
         pools
@@ -102,10 +103,12 @@ impl Core {
         *part = part.plus(&rest);
     }
 
-    /// The queued jobs of a group in the current scheduling order. Fair share changes the order
-    /// with every start.
-    pub fn queue_order(&self, group: &str, now: Now) -> Vec<JobId> {
-        self.queue.in_order(group, |user| self.users.turn(user, now.mono).rounded())
+    /// The queued jobs of a group: first those that the forecast reaches, and then the others as the policy's rules
+    /// sort them now, which predicts nothing.
+    pub fn queue_order(&self, group: &str, forecast: &Forecast, now: Now) -> Vec<JobId> {
+        let mut jobs = self.queue.in_order(group, |user| self.users.turn(user, now.mono).rounded());
+        jobs.sort_by_cached_key(|id| forecast.get(id).map_or(u32::MAX, |start| start.position));
+        jobs
     }
 }
 
@@ -144,7 +147,7 @@ mod tests {
         let sum = parts.into_iter().fold(Amount::default(), |sum, part| sum.plus(part));
         assert_eq!((sum.gpus, sum.slots, sum.cores), (20, 40, 80));
         assert_eq!((pool.nodes, pool.ready, pool.idle, pool.waiting), (5, 4, 1, 2));
-        assert_eq!(pool.next, Some(waits));
+        assert_eq!(pool.head, Some(waits));
         assert!(b.core.job(part).unwrap().attempt().is_some());
         b.step(Event::Gone { node: NodeId(4) });
         b.pass(std::time::Duration::from_secs(600), &[1, 2, 3, 5]);
@@ -160,7 +163,7 @@ mod tests {
         submit("ann", 0, 0);
         let (low, second, first, high) =
             (submit("ann", 0, 2), submit("ann", 5, 1), submit("ann", 5, 0), submit("bob", 9, 0));
-        assert_eq!(b.core.queue_order("", b.now), [high, first, second, low]);
-        assert_eq!(b.core.queue_order("none", b.now), []);
+        assert_eq!(b.core.queue_order("", &Forecast::new(), b.now), [high, first, second, low]);
+        assert_eq!(b.core.queue_order("none", &Forecast::new(), b.now), []);
     }
 }

@@ -25,7 +25,7 @@ use crate::fit::Block;
 use crate::job::{Opportunistic, Stage};
 use crate::order;
 use crate::policy::Backfill;
-use crate::queue::{ClassId, Entry, Scope, ShapeId};
+use crate::queue::{ClassId, Entry, RuledOut, Scope, ShapeId};
 use crate::quota::{Held, Owner, held_by_seat};
 use crate::state::{Core, Out, planted, reached};
 use crate::time::Now;
@@ -53,6 +53,15 @@ enum Mode {
     InTime,
     /// Those for one of whom others may have to give way although it is not first.
     Claiming,
+}
+
+/// A job that is offered room.
+#[derive(Clone, Copy, Debug)]
+struct Candidate {
+    id: JobId,
+    class: ClassId,
+    /// The job whose turn it is: the candidate itself, or one that its user has ranked behind it.
+    holder: JobId,
 }
 
 impl Core {
@@ -168,8 +177,23 @@ impl Core {
     /// Whether the head of the group is still one that does not fit.
     fn keep_head(&mut self, group: &str, now: Now, out: &mut Out) -> bool {
         let Some(head) = self.heads.get(group).copied() else { return false };
-        let Some(class) = self.queue.class_of(head) else { return false };
-        matches!(self.offer(group, head, class, Mode::Leading, now, out), Err(Block::NoRoom | Block::Standby))
+        let candidate = self.candidate(head, &Scope::Group(group), &BTreeSet::new(), &mut RuledOut::new());
+        let Some(head) = candidate.filter(|candidate| candidate.id == head) else { return false };
+        matches!(self.offer(group, head, Mode::Leading, now, out), Err(Block::NoRoom | Block::Standby))
+    }
+
+    /// The job that is offered the turn of `holder` next. `None` once the holder has had its own offer.
+    fn candidate(
+        &self,
+        holder: JobId,
+        scope: &Scope<'_>,
+        skip: &BTreeSet<ClassId>,
+        ruled_out: &mut RuledOut,
+    ) -> Option<Candidate> {
+        let own = self.queue.class_of(holder).filter(|class| !skip.contains(class))?;
+        let preferred = self.queue.ranked_before(holder, scope, skip, ruled_out);
+        let (id, class) = preferred.filter(|_| !planted!(self, UserRankIgnored)).unwrap_or((holder, own));
+        Some(Candidate { id, class, holder })
     }
 
     /// Offers what is free to the jobs of a group, in the site's order.
@@ -182,18 +206,18 @@ impl Core {
             .get(group)
             .filter(|r| mode == Mode::Leading && (!r.open || !r.leaving.is_empty()));
         let owed = owed.map(|r| r.job).filter(|_| order::by_user(&self.policy.order));
-        let mut last = None;
+        let (mut last, mut ruled_out) = (None, RuledOut::new());
         while let Some(lane) = self.queue.lane_after(&scope, last.as_ref()) {
             last = Some(lane);
-            if let Some(job) = owed
-                && let Some(class) = self.queue.in_lane(job, &lane)
+            while let Some(job) = owed.filter(|job| self.queue.lane_of(*job) == Some(lane))
+                && let Some(candidate) = self.candidate(job, &scope, skip, &mut ruled_out)
             {
-                match self.offer(group, job, class, mode, now, out) {
+                match self.offer(group, candidate, mode, now, out) {
                     Err(Block::NoRoom | Block::Standby) => return,
                     Err(_) => {
-                        skip.insert(class);
+                        skip.insert(candidate.class);
                     }
-                    Ok(()) => {}
+                    Ok(()) => break,
                 }
             }
             let users = self.queue.users(&scope, &lane);
@@ -206,13 +230,16 @@ impl Core {
             while let Some((before, next, user)) = turns.pop_first() {
                 let after = offered.get(&user);
                 let Some(entry) = self.queue.next(&scope, &lane, user, after, skip) else { continue };
-                let (_, id, class) = entry;
+                let (_, id, _) = entry;
                 if id > next {
                     turns.insert((before, id, user));
                     continue;
                 }
-                offered.insert(user, entry);
-                match self.offer(group, id, class, mode, now, out) {
+                let Some(candidate) = self.candidate(id, &scope, skip, &mut ruled_out) else { continue };
+                if candidate.id == id {
+                    offered.insert(user, entry);
+                }
+                match self.offer(group, candidate, mode, now, out) {
                     Ok(()) => {
                         // Whoever got something goes behind those who now have less.
                         turns.insert((turn(self, user), id, user));
@@ -222,9 +249,9 @@ impl Core {
                     }
                     Err(Block::NoRoom | Block::Standby) if mode == Mode::Leading => return,
                     Err(_) => {
-                        skip.insert(class);
+                        skip.insert(candidate.class);
                         turns.insert((before, id, user));
-                        self.narrow(&mut scope, class, group, mode);
+                        self.narrow(&mut scope, candidate.class, group, mode);
                     }
                 }
             }
@@ -326,12 +353,12 @@ impl Core {
     fn offer(
         &mut self,
         group: &str,
-        id: JobId,
-        class: ClassId,
+        candidate: Candidate,
         mode: Mode,
         now: Now,
         out: &mut Out,
     ) -> Result<(), Block> {
+        let Candidate { id, class, holder } = candidate;
         reached!(self, "offers");
         let is_head = self.heads.get(group) == Some(&id);
         if mode == Mode::Claiming {
@@ -349,13 +376,14 @@ impl Core {
         if !may {
             return Err(Block::NoRoom);
         }
-        let started = self.try_start(id, class, mode, self.reach(group, mode), now, out);
+        let started = self.try_start(candidate, mode, self.reach(group, mode), now, out);
         if mode == Mode::Filling && is_head && started.is_ok() {
             // There was room for it, if not for standbys besides: it fills those, and somebody else is the head.
             reached!(self, "heads on standbys");
             self.wake(group, true);
         }
         if mode == Mode::Leading && matches!(started, Err(Block::NoRoom | Block::Standby)) {
+            self.take_turn(id, holder, now, out);
             self.heads.insert(group.to_owned(), id);
             // It has a better one now.
             self.drop_claim(id);
@@ -423,8 +451,7 @@ impl Core {
 
     fn try_start(
         &mut self,
-        id: JobId,
-        class: ClassId,
+        Candidate { id, class, holder }: Candidate,
         mode: Mode,
         kept: Kept,
         now: Now,
@@ -458,6 +485,7 @@ impl Core {
                 } else if mode != Mode::Filling && !planted!(self, HeadOvertaken) {
                     self.overrun(&group, id, &nodes, mode == Mode::Leading);
                 }
+                self.take_turn(id, holder, now, out);
                 self.start(id, &nodes, opportunistic, now, out);
                 Ok(())
             }

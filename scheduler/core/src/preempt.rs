@@ -8,6 +8,7 @@
 //!   `suspensions_per_hour`;
 //! * never for a job that crashed `crash_loop` times in a row: its next crash would have cost
 //!   others their work for nothing;
+//! * never for a job that the same user has ranked behind it, whose turn it would take at once;
 //! * never if the waiting job would not fit afterwards (`reserve.rs` sees to that).
 
 use crate::baseline::{self, Bounds};
@@ -163,12 +164,14 @@ impl Core {
             return Grip::Firm;
         }
         // Last what needs a look at the job itself.
-        if !running.gave_way {
+        let has_lower_rank =
+            running.priority == waiting.priority && running.user_rank < waiting.spec.user_rank;
+        if opportunistic || !(running.gave_way || has_lower_rank) {
             return Grip::Loose;
         }
         let Some(job) = self.jobs.get(&running.job) else { return Grip::Firm };
-        let often = || job.suspended_lately(now) >= policy.suspensions_per_hour as usize;
-        if opportunistic || !often() { Grip::Loose } else { Grip::Firm }
+        let often = running.gave_way && job.suspended_lately(now) >= policy.suspensions_per_hour as usize;
+        if often || (has_lower_rank && job.spec.user == waiting.spec.user) { Grip::Firm } else { Grip::Loose }
     }
 
     /// When `running` has given way to `waiting`, if only its quantum or its time slice is in the way.

@@ -11,6 +11,8 @@
 //! The same classes are also listed by shape: what decides whether a job fits, whoever owns it.
 //! Fifty thousand jobs are tens of thousands of classes and some dozens of shapes; when a node
 //! comes free, a pass asks which shapes fit, and looks at the classes of those only.
+//!
+//! A third index lists them in each user's own order, for `own_order`.
 
 use crate::amount::Amount;
 use crate::job::Job;
@@ -56,6 +58,27 @@ struct Class {
     overdue: bool,
     time_limit_ms: u64,
     array: Option<JobId>,
+    user_rank: i32,
+    /// A job that has exchanged its seniority has a class of its own, because a class is in the order of age.
+    exchanged: Option<JobId>,
+    /// It has given its turn away, and has yet to run.
+    has_yielded: bool,
+}
+
+/// A user and a priority, and whether the jobs have given their turns away.
+type Peers = (u32, i32, bool);
+
+/// A place in a user's own order: the rank, and then the id.
+type OwnKey = (i32, JobId);
+
+/// For each [`Peers`], the place before which one pass has ruled out all jobs.
+pub(crate) type RuledOut = BTreeMap<Peers, OwnKey>;
+
+impl Class {
+    /// Its entry in the user's own order, if this is its first job.
+    fn own_key(&self, first: JobId) -> (Peers, OwnKey) {
+        ((self.user, self.priority, self.has_yielded), (self.user_rank, first))
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -98,6 +121,8 @@ pub(crate) struct Queue {
     classes: BTreeMap<ClassId, Members>,
     class_ids: BTreeMap<Class, ClassId>,
     entries: BTreeMap<JobId, (ClassId, Key)>,
+    /// The first job of each class, in all groups.
+    own_order: BTreeMap<(Peers, OwnKey), ClassId>,
     /// Numbers given so far, to classes and shapes.
     given: u32,
 }
@@ -155,8 +180,13 @@ impl Queue {
         queue.groups = groups.into_iter().map(|(group, firsts)| (group, line(firsts))).collect();
         queue.class_ids = classes.iter().map(|(id, members)| (members.class.clone(), *id)).collect();
         queue.classes = classes.into_iter().collect();
+        queue.own_order = queue.own_order_of_classes();
         queue.entries = entries.into_iter().collect();
         queue
+    }
+
+    fn own_order_of_classes(&self) -> BTreeMap<(Peers, OwnKey), ClassId> {
+        self.classes.iter().filter_map(|(id, m)| Some((m.class.own_key(m.jobs.first()?.1), *id))).collect()
     }
 
     /// Puts a job in, or to its new place.
@@ -215,6 +245,9 @@ impl Queue {
             overdue: job.overdue_since.is_some(),
             time_limit_ms: spec.time_limit_ms,
             array: job.array.map(|(first, _)| first),
+            user_rank: spec.user_rank,
+            exchanged: (job.seniority() != job.id).then_some(job.id),
+            has_yielded: job.seniority() > job.id && job.attempts.is_empty(),
         };
         (class, tail)
     }
@@ -236,6 +269,10 @@ impl Queue {
         if before == after {
             return;
         }
+        if let Some((_, job)) = before {
+            self.own_order.remove(&members.class.own_key(job));
+        }
+        self.own_order.extend(after.map(|(_, job)| (members.class.own_key(job), id)));
         let Class { lane, turn, shape, .. } = members.class;
         let Some(shaped) = self.shapes.get_mut(&shape) else { return };
         if !self.groups.contains_key(&shaped.shape.group) {
@@ -335,12 +372,6 @@ impl Queue {
         self.lines(scope).filter_map(next).min()
     }
 
-    /// The job's class, if it waits in this lane.
-    pub(crate) fn in_lane(&self, id: JobId, lane: &Key) -> Option<ClassId> {
-        let class = self.class_of(id)?;
-        self.classes.get(&class).filter(|m| m.class.lane == *lane).map(|_| class)
-    }
-
     pub(crate) fn class_of(&self, id: JobId) -> Option<ClassId> {
         self.entries.get(&id).map(|(class, _)| *class)
     }
@@ -385,6 +416,39 @@ impl Queue {
         firsts.filter_map(next).min()
     }
 
+    /// The first job in `scope` that its user wants to start before `id`, leaving out classes. That is one with a
+    /// lower rank, or an older one of the same rank if an exchange has put it behind.
+    pub(crate) fn ranked_before(
+        &self,
+        id: JobId,
+        scope: &Scope<'_>,
+        skip: &BTreeSet<ClassId>,
+        ruled_out: &mut RuledOut,
+    ) -> Option<(JobId, ClassId)> {
+        let own = &self.classes.get(&self.class_of(id)?)?.class;
+        let is_open = |class: &ClassId| {
+            let shape = self.shape_of(*class).filter(|_| !skip.contains(class));
+            shape.is_some_and(|shape| match scope {
+                Scope::Group(group) => self.shape(shape).is_some_and(|shape| shape.group == *group),
+                Scope::Shapes(shapes) => shapes.contains(&shape),
+            })
+        };
+        let first = |(has_yielded, before): (bool, JobId)| {
+            let (peers, end) = ((own.user, own.priority, has_yielded), (own.user_rank, before));
+            let start = ruled_out.get(&peers).map_or((i32::MIN, JobId(0)), |start| end.min(*start));
+            for (&(_, key), class) in self.own_order.range((peers, start)..(peers, end)) {
+                if is_open(class) {
+                    return Some((key, *class));
+                }
+                ruled_out.insert(peers, key);
+            }
+            None
+        };
+        let bounds = [(false, own.exchanged.unwrap_or(JobId(0))), (true, id)];
+        let ((_, job), class) = bounds.into_iter().filter_map(first).min()?;
+        Some((job, class))
+    }
+
     /// Whether the entries, the classes and the lines agree.
     pub(crate) fn check(&self) -> Result<(), String> {
         let members: usize = self.classes.values().map(|m| m.jobs.len()).sum();
@@ -414,7 +478,11 @@ impl Queue {
         }
         let groups: BTreeMap<&str, &Line> = self.groups.iter().map(|(g, l)| (g.as_str(), l)).collect();
         let same = groups.len() == expected.len() && groups.iter().all(|(g, l)| expected.get(g) == Some(l));
-        if !same || by_shape != expected || members != self.entries.len() {
+        if !same
+            || by_shape != expected
+            || members != self.entries.len()
+            || self.own_order != self.own_order_of_classes()
+        {
             return Err("the queue's entries, classes and lines disagree".into());
         }
         Ok(())
@@ -465,6 +533,11 @@ impl Dependents {
     /// Those that wait for this one, or for the array that begins with it.
     pub(crate) fn of(&self, job: JobId) -> Vec<JobId> {
         self.0.get(&job).into_iter().flatten().copied().collect()
+    }
+
+    /// The jobs and arrays that others wait for.
+    pub(crate) fn targets(&self) -> impl Iterator<Item = JobId> {
+        self.0.keys().copied()
     }
 
     /// Whether any job waits for this one, or for its array.

@@ -229,7 +229,7 @@ impl Core {
         job.hold = None;
         job.version += 1;
         if let Some(pace) = self.baselines.get_mut(&job.spec.group) {
-            pace.ended(id, Duration::from_millis(job.ran_ms), now.mono);
+            pace.ended(job.seniority(), Duration::from_millis(job.ran_ms), now.mono);
         }
         self.record_run_time(id);
         self.note_finished(id);

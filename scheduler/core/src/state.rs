@@ -147,6 +147,8 @@ pub(crate) enum Planted {
     UnsentWritesIgnored,
     UnfenceableNodeReleased,
     FaultRequeuesUnbounded,
+    UserRankIgnored,
+    TurnNotExchanged,
 }
 
 /// Whether a test planted this fault; always false outside tests.
@@ -312,6 +314,11 @@ impl Core {
     /// Jobs that could start if there were room.
     pub fn queued(&self) -> usize {
         self.queue.len()
+    }
+
+    /// Whether a job is among them.
+    pub fn is_queued(&self, id: JobId) -> bool {
+        self.queue.contains(id)
     }
 }
 

@@ -50,6 +50,11 @@ impl Timers {
         self.0.insert((at, timer));
     }
 
+    /// A copy with only some of the timers.
+    pub(crate) fn filtered(&self, keep: impl Fn(&Timer) -> bool) -> Self {
+        Self(self.0.iter().filter(|(_, timer)| keep(timer)).copied().collect())
+    }
+
     /// When the next one is due.
     pub(crate) fn next(&self) -> Option<Nanos> {
         self.0.first().map(|(at, _)| *at)

@@ -331,8 +331,7 @@ impl Core {
                 Some(other) => {
                     let priority = self.jobs.get(&other).map_or(0, |j| j.priority);
                     lines.push(format!(
-                        "it would fit, but {} (priority {priority}) is ahead of it and is \
-                         waiting for nodes",
+                        "it would fit, but the free nodes are reserved for {} (priority {priority})",
                         self.label(other)
                     ));
                     (Binding::Behind(other), Change::End(other), None)
@@ -494,7 +493,10 @@ impl Core {
         self.describe_nodes(job, now, lines);
         if let Some(other) = ahead {
             let priority = self.jobs.get(&other).map_or(0, |j| j.priority);
-            lines.push(format!("{} (priority {priority}) is ahead of it", self.label(other)));
+            lines.push(format!(
+                "{} (priority {priority}) has the first claim to free nodes",
+                self.label(other)
+            ));
         }
         let standbys = self.policy.standbys(&job.spec.group) as usize;
         if block == Block::Standby {

@@ -45,7 +45,7 @@ function line(group, place) {
   return [
     el("h2", {}, group.group || "Nodes without a group", " ", el("span", { class: "quiet" }, `${count(group.waiting)} waiting for resources`)),
     table(`Queue of ${group.group || "nodes without a group"}`, [
-      ["position", ([at]) => count(at), "short widest"],
+      ["position", ([at]) => at && count(at), "short widest"],
       ["job", ([, job]) => link(job, job.job), "short wide"],
       ["name", ([, job]) => link(job, job.name), "name"],
       ["user", ([, job]) => job.user, "wide"],
@@ -68,8 +68,8 @@ export const queue = {
   show: (found, place) => [
     el("h1", {}, "Queue"),
     el("p", { class: "quiet" },
-      "Jobs are ordered by the scheduling policy. Fair share breaks ties, so positions can change whenever a job starts. ",
-      "The expected start assumes this order, and that jobs run until their time limits. Use the arrows to reorder one user's jobs."),
+      "Jobs start in this order if no other job is submitted, and each runs until its time limit. ",
+      "A job without a position cannot start yet, or is too far back. Use the arrows to reorder one user's jobs."),
     el("div", { class: "tools" }, ownerChoices()),
     el("p", { id: "said", role: "status", "data-own": true }),
     found.groups.length === 0 && el("p", {}, "No jobs are waiting for resources."),

@@ -59,12 +59,12 @@ export function summary(job) {
  * @param {any} job
  */
 export function explanation(job) {
-  const { lines, change } = job.explained;
+  const { lines, change, forecast = [] } = job.explained;
   const waits = !ENDED.includes(job.state) && job.waits_for;
   // Omit what the timeline, the title and the incidents already show.
   const shown = currentIncidents(job).flatMap((incident) => incident.lines);
   const stalls = job.stalls.filter((/** @type {string} */ line) => !shown.some((start) => line.startsWith(start)));
-  const all = [...stalls, ...lines.filter((/** @type {string} */ line) => !/^attempt \d+ ended: /.test(line))];
+  const all = [...stalls, ...lines.filter((/** @type {string} */ line) => !/^attempt \d+ ended: /.test(line))].concat(forecast);
   if (all.length === 0 || job.state === "succeeded" || (job.state === "running" && all.length === 1 && !stalls.length)) return null;
   const title = waits ? "Pending reason" : stalls.length ? "Stalled" : ENDED.includes(job.state) ? "Result" : "Status";
   return el("section", { class: "explained" },

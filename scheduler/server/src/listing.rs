@@ -4,13 +4,13 @@ use crate::actor::{Handle, View};
 use crate::arrays::{self, array_to};
 use crate::auth::Caller;
 use crate::convert::{Detail, listed_to, status};
-use crate::forecast::add_expected_starts;
+use crate::forecast::{self, Forecasts};
 use crate::privacy::redact;
 use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
 use firefly_types::{ErrorKind, JobId};
 use prost::Message;
-use scheduler_core::{Core, Job, JobState};
+use scheduler_core::{Core, Forecast, Job, JobState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tonic::Status;
@@ -28,11 +28,14 @@ struct Listing {
     /// Its `job_ids` and `array_indices` are sorted.
     request: wire::ListJobsRequest,
     caller: Caller,
+    /// Empty unless it was requested.
+    forecast: Arc<Forecast>,
 }
 
 /// The requested page, or all pages together if the request names none.
 pub(crate) async fn list(
     actor: &Handle,
+    forecasts: &Forecasts,
     mut request: wire::ListJobsRequest,
     caller: Caller,
 ) -> Result<wire::ListJobsReply, Status> {
@@ -41,7 +44,8 @@ pub(crate) async fn list(
     }
     request.job_ids.sort_unstable();
     request.array_indices.sort_unstable();
-    let listing = Arc::new(Listing { request, caller });
+    let forecast = if request.expected_starts { forecasts.current().await? } else { Arc::default() };
+    let listing = Arc::new(Listing { request, caller, forecast });
     let page = |start| {
         let listing = listing.clone();
         actor.query(move |view| listing.page(JobId(start), view))
@@ -69,7 +73,7 @@ pub(crate) async fn list(
 
 impl Listing {
     fn page(&self, start: JobId, view: View<'_>) -> wire::ListJobsReply {
-        let wire::ListJobsRequest { all, arrays, brief, expected_starts, page_start, .. } = self.request;
+        let wire::ListJobsRequest { all, arrays, brief, page_start, .. } = self.request;
         let (jobs, mut next_page_start) = self.visit(start, view.core);
         let since = view.now.unix_ms.saturating_sub(RECENT_MS);
         let is_recent = |job: &&Job| all || job.ended_unix_ms == 0 || job.ended_unix_ms > since;
@@ -108,14 +112,12 @@ impl Listing {
                 None => Some(listed_to(first, view, detail, &mut reasons)),
             };
             let Some(mut job) = job.map(|job| redact(job, &self.caller, view.core)) else { continue };
+            forecast::annotate(&mut job, jobs, &self.forecast);
             job.spec.take_if(|_| detail == Detail::Owner);
             job.spec.iter_mut().filter(|_| brief).for_each(|spec| spec.env.clear());
             bytes += job.encoded_len();
             merged.extend(merge_key.map(|key| (key, page.len())));
             page.push(job);
-        }
-        if expected_starts && !arrays {
-            add_expected_starts(&mut page, view);
         }
         wire::ListJobsReply { jobs: page, next_page_start }
     }

@@ -144,6 +144,7 @@ pub async fn serve_on(
     let accounts = AccountWatch::new(gate.clone(), handle.clone());
     tokio::spawn(stop.clone().run_until_cancelled_owned(accounts.clone().run()));
     let service = Arc::new(Service {
+        forecasts: crate::forecast::Forecasts::new(handle.clone()),
         accounts,
         inputs: inputs.clone(),
         traces: traces.clone(),

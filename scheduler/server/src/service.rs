@@ -6,7 +6,7 @@ use crate::arrays::{self, selected_to};
 use crate::auth::{AuditEntry, Caller, Gate, Kind, New, Role, TokenRequest, fresh};
 use crate::convert::{self, Detail, listed_to, nodes_to, window_to};
 use crate::follow::Follow;
-use crate::forecast::start_time;
+use crate::forecast::Forecasts;
 use crate::health::{self, HealthSource};
 use crate::input::{Feed, Inputs};
 use crate::listing;
@@ -59,6 +59,7 @@ pub(crate) struct Service {
     pub(crate) gate: Gate,
     /// `None` without a manager of fs3.
     pub(crate) pins: Option<Arc<Pins>>,
+    pub(crate) forecasts: Forecasts,
     pub(crate) page: Option<Page>,
     pub(crate) health: Option<HealthSource>,
     pub(crate) cluster: Option<wire::ClusterInfo>,
@@ -251,16 +252,17 @@ impl Scheduler for Service {
         let check = move |view: View<'_>| {
             let admitted = view.core.admit_submission(&spec);
             let checked = admitted.and_then(|()| view.core.check_submission(&spec, view.now));
-            checked.map_err(|refusal| convert::status(refusal.kind(), refusal.to_string()))?;
-            let mut reply = wire::SubmitReply { warnings, ..Default::default() };
-            if let Some(start) = view.core.expected_start_of_new(&spec, view.now) {
-                reply.job_id = start.job.0;
-                reply.expected_start_unix_ms = start_time(start.wait, view);
-                reply.expected_node_ids = start.nodes.iter().map(|node| node.0).collect();
-            }
-            Ok(Response::new(reply))
+            checked.map(|()| spec).map_err(|refusal| convert::status(refusal.kind(), refusal.to_string()))
         };
-        self.actor.query(check).await?
+        let spec = self.actor.query(check).await??;
+        let mut reply = wire::SubmitReply { warnings, ..Default::default() };
+        if let Some((id, start)) = self.forecasts.of_new(spec).await?
+            && let Some(unix_ms) = start.unix_ms
+        {
+            (reply.job_id, reply.expected_start_unix_ms) = (id.0, unix_ms);
+            reply.expected_node_ids = start.nodes.iter().map(|node| node.0).collect();
+        }
+        Ok(Response::new(reply))
     }
 
     async fn requeue_job(
@@ -370,7 +372,7 @@ impl Scheduler for Service {
         request: Request<wire::ListJobsRequest>,
     ) -> Result<Response<wire::ListJobsReply>, Status> {
         let caller = Caller::of(&request)?;
-        listing::list(&self.actor, request.into_inner(), caller).await.map(Response::new)
+        listing::list(&self.actor, &self.forecasts, request.into_inner(), caller).await.map(Response::new)
     }
 
     async fn get_job(&self, request: Request<wire::GetJobRequest>) -> Result<Response<wire::Job>, Status> {
@@ -546,10 +548,14 @@ impl Scheduler for Service {
                 } else {
                     reply.lines.extend(view.diagnoses.stall_lines(id, view.now));
                 }
-                Some(reply)
+                Some((reply, view.core.is_queued(id).then_some(id)))
             })
         };
-        Ok(Response::new(self.actor.query(look).await??.unwrap_or_default()))
+        let (mut reply, queued) = self.actor.query(look).await??.unwrap_or_default();
+        if let Some(id) = queued {
+            reply.lines.extend(self.forecasts.explain(id).await?.map(|(line, _)| line));
+        }
+        Ok(Response::new(reply))
     }
 
     type LogsStream = Flow<wire::LogChunk>;

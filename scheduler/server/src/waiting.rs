@@ -115,7 +115,9 @@ fn short(explanation: &Explanation, job: &Job, core: &Core) -> String {
         (Binding::TooFewNodes, _) => "more nodes of sufficient size".into(),
         (Binding::Maintenance, _) => "the end of maintenance".into(),
         (Binding::Standbys, _) => "nodes: the free ones are reserved for restarts".into(),
-        (Binding::Behind(other), _) => format!("{}, which is ahead in the queue", core.label(*other)),
+        (Binding::Behind(other), _) => {
+            format!("nodes: the free ones are reserved for {}", core.label(*other))
+        }
         (Binding::NoRoom, Change::Free { jobs, .. }) if !jobs.is_empty() => {
             let first: Vec<String> = jobs.iter().take(3).map(|j| core.label(*j)).collect();
             let more = if jobs.len() > 3 { " …" } else { "" };

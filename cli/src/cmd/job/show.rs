@@ -20,10 +20,23 @@ pub(super) async fn list(
     user: String,
     json: bool,
 ) -> Result<()> {
-    let request = ListJobsRequest { all, user, arrays: !json, brief: true, ..Default::default() };
+    let request = ListJobsRequest {
+        all,
+        user,
+        arrays: !json,
+        brief: true,
+        expected_starts: true,
+        ..Default::default()
+    };
     let jobs = firefly_context::list_jobs(scheduler, request, |_| true).await.map_err(|s| sentence(&s))?;
     if json {
-        let jobs: Vec<_> = jobs.iter().map(to_json).collect();
+        let entry = |job: &Job| {
+            let mut entry = to_json(job);
+            entry["queue_position"] = position(job).into();
+            entry["expected_start_unix_ms"] = Some(job.expected_start_unix_ms).filter(|at| *at > 0).into();
+            entry
+        };
+        let jobs: Vec<_> = jobs.iter().map(entry).collect();
         println!("{}", serde_json::to_string_pretty(&jobs)?);
         return Ok(());
     }
@@ -43,6 +56,7 @@ pub(super) async fn list(
         "user",
         "ran",
         "restarts",
+        "position",
         "waits for / reason",
     ]);
     for job in &jobs {
@@ -57,11 +71,17 @@ pub(super) async fn list(
             spec.user,
             ran_text(job),
             job.restarts.to_string(),
+            position(job).map(|position| position.to_string()).unwrap_or_default(),
             shorten(reason(job), 60),
         ]);
     }
     println!("{shown}");
     Ok(())
+}
+
+/// The position in the forecast start order, if the job has one.
+fn position(job: &Job) -> Option<u32> {
+    Some(job.queue_position).filter(|position| *position > 0)
 }
 
 /// Nodes and ranks on each; of an elastic job also how many nodes it may have.

@@ -224,6 +224,13 @@ pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
             }
         }
         let mut jobs = if args.array { jobs } else { group_pending(jobs) };
+        if args.start {
+            // As in Slurm, by expected start. The jobs without a time follow in the order in which they start.
+            let known = |number: u64| if number == 0 { u64::MAX } else { number };
+            jobs.sort_by_key(|row| {
+                (known(row.job.expected_start_unix_ms), known(row.job.queue_position.into()))
+            });
+        }
         sort(&mut jobs, &args.sort)?;
         if let Some(columns) = &step_columns {
             let steps = steps::running(&context, &jobs).await;

@@ -1,6 +1,7 @@
 //! Seeded worlds around the core. The world keeps its own books and judges by them.
 
 mod books;
+mod predictions;
 mod world;
 
 use crate::state::Planted;
@@ -18,8 +19,8 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 const STEPS: usize = 1_000;
-/// They visit "same-step breakers" and "claims passed", as about one seed in 300 does.
-const RARE_SEEDS: [u64; 2] = [210, 227];
+/// They visit "claims passed" and "same-step breakers", as at most one seed in 300 does.
+const RARE_SEEDS: [u64; 2] = [227, 1_359];
 
 /// A seed, and what its world came to: the hash of its history and what was seen, or the promise
 /// that was broken.
@@ -104,6 +105,7 @@ fn no_history_breaks_a_promise() {
         "signalled ranks",
         "opportunistic starts",
         "promotions",
+        "exchanged turns",
         "overdue jobs",
         "demotions",
         "jobs across zones",
@@ -135,7 +137,7 @@ const KNOWN_SEEDS: [(Planted, u64); 7] = [
     (Planted::PreemptSignalIgnored, 22),
     (Planted::StaleHangAccepted, 3),
     (Planted::HangActionIgnored, 3),
-    (Planted::SameStepRetried, 210),
+    (Planted::SameStepRetried, 1_359),
 ];
 
 #[test]

@@ -1,5 +1,6 @@
 //! The details of one job or array as JSON.
 
+use super::session::WebSession;
 use super::utilization::Utilization;
 use super::views::{MAX_LISTED, row};
 use super::{goodput, incidents};
@@ -22,7 +23,20 @@ const MAX_RANKS: usize = 1_024;
 pub(super) const MAX_MEMBERS: usize = 500;
 
 /// The details of one job or array.
-pub(super) fn details(view: View<'_>, wanted: &str, caller: &Caller) -> Result<Value, Status> {
+pub(super) async fn details(session: &WebSession, wanted: String) -> Result<Value, Status> {
+    let caller = session.caller.clone();
+    let (mut value, queued) = session.site.actor.query(move |view| current(view, &wanted, &caller)).await??;
+    if let Some(id) = queued
+        && let Some((line, start)) = session.site.service.forecasts.explain(id).await?
+    {
+        value["expected_start"] = json!(start);
+        value["explained"]["forecast"] = json!(line);
+    }
+    Ok(value)
+}
+
+/// The details without the forecast, and the queued job that needs one.
+fn current(view: View<'_>, wanted: &str, caller: &Caller) -> Result<(Value, Option<JobId>), Status> {
     let selected = Selection::find(view.core, wanted, caller)?;
     let gone = || convert::status(firefly_types::ErrorKind::NotFound, "the job is no longer kept");
     let job = selected_to(&selected, view, Detail::Ranks, &mut Reasons::default()).ok_or_else(gone)?;
@@ -42,7 +56,6 @@ pub(super) fn details(view: View<'_>, wanted: &str, caller: &Caller) -> Result<V
         "error_file": file_name(&spec.error, &job, &spec),
         "hosts": single.map(|job| hosts(job, view)),
         "usage": single.and_then(|job| Utilization::of_job(job, view)),
-        "expected_start": expected_start(first, view),
         "can_rerun": is_owner(caller, &spec) && caller.token.as_ref().is_some_and(|token| token.runs_as.is_some()),
         "folder": spec.working_directory,
         "image_digest": spec.container.as_ref().map(|container| &container.digest),
@@ -80,7 +93,7 @@ pub(super) fn details(view: View<'_>, wanted: &str, caller: &Caller) -> Result<V
     if let (Value::Object(value), Value::Object(more)) = (&mut value, more) {
         value.extend(more);
     }
-    Ok(value)
+    Ok((value, view.core.is_queued(first).then_some(first)))
 }
 
 /// Whether the caller may rerun a job. A rerun has the uid of the caller, so anyone else would run
@@ -129,15 +142,6 @@ fn hosts(job: &Job, view: View<'_>) -> Vec<(String, String)> {
     let seats = job.attempt().into_iter().flat_map(|attempt| &attempt.seats).take(MAX_LISTED);
     let host = |id| view.core.node(id).map(|node| node.record.info.host.clone()).unwrap_or_default();
     seats.map(|seat| (seat.node.to_string(), host(seat.node))).collect()
-}
-
-/// The expected start of a pending job in Unix milliseconds.
-fn expected_start(id: JobId, view: View<'_>) -> Option<u64> {
-    let job = view.core.job(id).filter(|job| job.state == JobState::Pending)?;
-    let queue = view.core.queue_order(&job.spec.group, view.now);
-    let position = queue.iter().position(|other| *other == id)?;
-    let wait = view.core.expected_waits(&queue[..=position], view.now).remove(&id)?;
-    Some(crate::forecast::start_time(wait, view))
 }
 
 fn attempt(attempt: &wire::Attempt) -> Value {

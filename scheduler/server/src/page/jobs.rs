@@ -29,7 +29,7 @@ pub(super) fn list(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Valu
             continue;
         }
         // Format the id only if needed, because that costs more than the rest of the search.
-        let label = if wanted.has_number { id.to_string() } else { String::new() };
+        let label = if wanted.has_number { job.label() } else { String::new() };
         if !wanted.finds(&[&label, &spec.name, &spec.user, &spec.group, state_word(job.state)]) {
             continue;
         }
@@ -71,11 +71,6 @@ pub(super) fn list(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Valu
 }
 
 fn sort(jobs: &mut [&Job], wanted: &ListFilter, view: View<'_>) {
-    // An array's row shows the attempts of its first job.
-    let attempts = |job: &Job| {
-        let first = view.core.members(job.array_or_id()).next();
-        first.map_or(&[][..], |first| &first.attempts)
-    };
     let nodes = |job: &Job| (job.attempt().map_or(0, |a| a.seats.len()) as u64).max(job.spec.nodes.into());
     let now = view.now.unix_ms;
     match wanted.sort.as_str() {
@@ -86,7 +81,12 @@ fn sort(jobs: &mut [&Job], wanted: &ListFilter, view: View<'_>) {
         "nodes" => wanted.sort_by_key(jobs, |job| nodes(job)),
         "gpus" => wanted.sort_by_key(jobs, |job| nodes(job) * u64::from(job.spec.gpus_per_node)),
         "run_time" => wanted.sort_by_key(jobs, |job| {
-            attempts(job).iter().map(|a| run_time(a.running_unix_ms, a.ended_unix_ms, now)).sum::<u64>()
+            let members = || view.core.members(job.array_or_id());
+            let ended =
+                members().map(|job| job.ended_unix_ms).try_fold(0, |last, at| (at > 0).then(|| at.max(last)));
+            let attempts = members().take(1).flat_map(|first| &first.attempts);
+            let attempts = attempts.map(|a| (a.running_unix_ms, a.ended_unix_ms));
+            run_time(attempts, job.array.map(|_| ended.unwrap_or(0)), now)
         }),
         "ended" => wanted.sort_by_key(jobs, |job| job.ended_unix_ms),
         // Ids are in the order of submission.

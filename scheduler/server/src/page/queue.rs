@@ -4,15 +4,14 @@ use super::filter::{ListFilter, PAGE_ROWS};
 use super::session::{ApiError, WebSession};
 use super::views::row;
 use crate::actor::View;
-use crate::arrays::selected_to;
+use crate::arrays::{grouped, selected_to};
 use crate::auth::{AuditEntry, Caller};
 use crate::convert::Detail;
-use crate::forecast::start_time;
 use crate::privacy::redact;
 use crate::select::Selection;
 use crate::waiting::Reasons;
 use firefly_types::{ErrorKind, JobId};
-use scheduler_core::{Answer, Core, Event, Job, JobState};
+use scheduler_core::{Answer, Core, Event, Forecast, Job, JobState};
 use serde_json::{Value, json};
 use std::collections::HashSet;
 use tonic::Status;
@@ -20,29 +19,15 @@ use tonic::Status;
 /// A movable entry: a job, or the waiting jobs of an array.
 type Entry = (JobId, Vec<JobId>);
 
-/// The visible entries of a queue with their positions. An array has the position of its first job.
-fn entries(core: &Core, line: &[JobId], sees: impl Fn(&Job) -> bool) -> Vec<(usize, Entry)> {
-    let mut entries: Vec<(usize, Entry)> = Vec::new();
-    let mut at = std::collections::HashMap::new();
-    for (place, id) in line.iter().copied().enumerate() {
-        let Some(job) = core.job(id).filter(|job| sees(job)) else { continue };
-        let first = job.array_or_id();
-        match at.get(&first) {
-            Some(known) => {
-                let known: &mut (usize, Entry) = &mut entries[*known];
-                known.1.1.push(id);
-            }
-            None => {
-                at.insert(first, entries.len());
-                entries.push((place + 1, (first, vec![id])));
-            }
-        }
-    }
-    entries
+/// The visible entries of a queue. An array is at the position of its first job.
+fn entries(core: &Core, line: &[JobId], sees: impl Fn(&Job) -> bool) -> Vec<Entry> {
+    let jobs = line.iter().filter_map(|id| core.job(*id)).filter(|job| sees(job));
+    let entry = |(_, jobs): (_, Vec<&Job>)| (jobs[0].array_or_id(), jobs.iter().map(|job| job.id).collect());
+    grouped(jobs).into_iter().map(entry).collect()
 }
 
 /// All queues, and the jobs that wait for something other than resources.
-pub(super) fn all(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Value {
+pub(super) fn all(view: View<'_>, forecast: &Forecast, wanted: &ListFilter, caller: &Caller) -> Value {
     let from = wanted.from;
     let is_public = !view.core.policy().private_queue;
     let is_shown = |job: &Job| {
@@ -60,15 +45,14 @@ pub(super) fn all(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Value
     };
     let (mut groups, mut queued) = (Vec::new(), HashSet::new());
     for (name, pool) in view.core.overview() {
-        let all = view.core.queue_order(&name, view.now);
+        let all = view.core.queue_order(&name, forecast, view.now);
         queued.extend(all.iter().copied());
         let entries = entries(view.core, &all, is_shown);
         let found = entries.len();
         let shown = entries.into_iter().skip(from).take(PAGE_ROWS);
-        let waits = view.core.expected_waits(&all, view.now);
-        let entry = |(place, (first, jobs)): (usize, Entry)| {
-            let start = jobs.first().and_then(|id| waits.get(id)).map(|wait| start_time(*wait, view));
-            Some(json!([place, line(first, jobs)?, start]))
+        let entry = |(first, jobs): Entry| {
+            let start = forecast.get(&jobs[0]);
+            Some(json!([start.map(|s| s.position), line(first, jobs)?, start.and_then(|s| s.unix_ms)]))
         };
         let jobs: Vec<Value> = shown.filter_map(entry).collect();
         if pool.waiting > 0 || !jobs.is_empty() {
@@ -94,8 +78,9 @@ pub(super) async fn place(
     before: Option<String>,
 ) -> Result<(), ApiError> {
     let caller = session.caller.clone();
-    let (events, act) =
-        session.site.actor.query(move |view| moved(view, &wanted, before.as_deref(), &caller)).await??;
+    let forecast = session.site.service.forecasts.current().await?;
+    let plan = move |view: View<'_>| moved(view, &forecast, &wanted, before.as_deref(), &caller);
+    let (events, act) = session.site.actor.query(plan).await??;
     if events.is_empty() {
         return Ok(());
     }
@@ -109,6 +94,7 @@ pub(super) async fn place(
 
 fn moved(
     view: View<'_>,
+    forecast: &Forecast,
     wanted: &str,
     before: Option<&str>,
     caller: &Caller,
@@ -128,10 +114,12 @@ fn moved(
     let job = job.ok_or_else(|| not_now("cannot move the job: it is no longer pending"))?;
     let (user, priority) = (job.spec.user.clone(), job.priority);
     let is_peer = |other: &Job| other.spec.user == user && other.priority == priority;
-    let all = core.queue_order(&job.spec.group, view.now);
-    let line: Vec<Entry> = entries(core, &all, is_peer).into_iter().map(|(_, entry)| entry).collect();
+    let all = core.queue_order(&job.spec.group, forecast, view.now);
+    let mut line = entries(core, &all, is_peer);
     let rank =
         |(_, jobs): &Entry| jobs.first().and_then(|id| core.job(*id)).map_or(0, |job| job.spec.user_rank);
+    // A job may be backfilled before one with a lower rank.
+    line.sort_by_cached_key(rank);
     let ranks: Vec<(JobId, i32)> = line.iter().map(|entry| (entry.0, rank(entry))).collect();
     let changed = ranked(&ranks, moves, before).ok_or_else(|| {
         not_now("cannot move the job: both jobs must be queued, with the same user and priority")

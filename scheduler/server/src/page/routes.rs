@@ -158,8 +158,7 @@ async fn jobs(session: WebSession, query: RawQuery) -> Answer {
 async fn job(session: WebSession, Path(job): Path<String>) -> Answer {
     session.may("GetJob")?;
     session.may("WhyJob")?;
-    let caller = session.caller.clone();
-    found(&session.site.actor.query(move |view| job::details(view, &job, &caller)).await??)
+    found(&job::details(&session, job).await?)
 }
 
 async fn log(session: WebSession, Path(job): Path<String>, query: RawQuery) -> Answer {
@@ -266,7 +265,8 @@ async fn resubmit(session: &WebSession, job: String, idempotency_key: String) ->
 async fn queue(session: WebSession, query: RawQuery) -> Answer {
     session.may("ListJobs")?;
     let (wanted, caller) = (ListFilter::of(&Query::of(query)), session.caller.clone());
-    found(&session.site.actor.query(move |view| queue::all(view, &wanted, &caller)).await?)
+    let forecast = session.site.service.forecasts.current().await?;
+    found(&session.site.actor.query(move |view| queue::all(view, &forecast, &wanted, &caller)).await?)
 }
 
 async fn nodes(session: WebSession, query: RawQuery) -> Answer {

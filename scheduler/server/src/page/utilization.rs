@@ -24,7 +24,9 @@ impl Utilization {
     pub(super) fn of_job(job: &Job, view: View<'_>) -> Option<Self> {
         let attempt = job.attempt()?;
         let mut total = Self { ended: attempt.stage == Stage::Ended, ..Self::default() };
-        let ms = run_time(attempt.running_unix_ms, attempt.ended_unix_ms, view.now.unix_ms).max(1);
+        let ms =
+            run_time([(attempt.running_unix_ms, attempt.ended_unix_ms)].into_iter(), None, view.now.unix_ms)
+                .max(1);
         for slot in &attempt.ranks {
             match &slot.state {
                 RankState::Exited(exit) if total.ended => {

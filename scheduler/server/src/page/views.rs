@@ -6,11 +6,12 @@ use super::nodes::node_line;
 use super::session::{ApiError, WebSession};
 use crate::actor::View;
 use crate::auth::Caller;
+use crate::forecast::{first_of, jobs_in};
 use crate::usage::IoStats;
 use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
 use firefly_types::{JobId, lock};
-use scheduler_core::{Amount, DAY_MS, Job, JobState, NodeState, Pool, counted};
+use scheduler_core::{Amount, DAY_MS, Forecast, Job, JobState, NodeState, Pool, counted};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -33,12 +34,21 @@ pub(super) fn kind_of(state: JobState) -> &'static str {
     }
 }
 
-/// The run time of an attempt in milliseconds. A time of 0 has not happened yet.
-pub(super) fn run_time(started: u64, ended: u64, now: u64) -> u64 {
-    match (started, ended) {
+/// The run time of attempts with these starts and ends, in milliseconds. A time of 0 has not happened yet. As in
+/// `ff job ls`, an array runs from its first job's start until `array_end`.
+pub(super) fn run_time(
+    mut attempts: impl Iterator<Item = (u64, u64)>,
+    array_end: Option<u64>,
+    now: u64,
+) -> u64 {
+    let span = |(started, ended): (u64, u64)| match (started, ended) {
         (0, _) => 0,
         (_, 0) => now.saturating_sub(started),
         _ => ended.saturating_sub(started),
+    };
+    match array_end {
+        Some(ended) => attempts.next().map_or(0, |(started, _)| span((started, ended))),
+        None => attempts.map(span).sum(),
     }
 }
 
@@ -47,6 +57,8 @@ pub(super) fn row(job: &wire::Job, now: u64) -> Value {
     let spec = job.spec.clone().unwrap_or_default();
     let last = job.attempts.last();
     let nodes = last.filter(|_| job.parts.is_empty()).map_or(0, |a| a.nodes).max(spec.nodes);
+    let array_end = (!job.parts.is_empty()).then_some(job.ended_unix_ms);
+    let attempts = job.attempts.iter().filter(|a| a.epoch > job.requeued_epoch || array_end.is_some());
     json!({
         "job": job.label,
         // The id without array indices.
@@ -61,7 +73,7 @@ pub(super) fn row(job: &wire::Job, now: u64) -> Value {
         "priority": job.priority,
         "submitted": job.submitted_unix_ms,
         "ended": job.ended_unix_ms,
-        "run_time": job.attempts.iter().filter(|a| a.epoch > job.requeued_epoch).map(|a| run_time(a.running_unix_ms, a.ended_unix_ms, now)).sum::<u64>(),
+        "run_time": run_time(attempts.map(|a| (a.running_unix_ms, a.ended_unix_ms)), array_end, now),
         "time_limit": spec.time_limit_ms,
         "restarts": job.restarts,
         "redacted": job.redacted,
@@ -96,14 +108,15 @@ pub(super) async fn overview(session: &WebSession) -> Result<Arc<Value>, ApiErro
     if let Some((_, known)) = known {
         return Ok(known);
     }
-    let new = Arc::new(session.site.actor.query(move |view| build_overview(view, &caller)).await?);
+    let forecast = session.site.service.forecasts.current().await?;
+    let new = Arc::new(session.site.actor.query(move |view| build_overview(view, &forecast, &caller)).await?);
     if is_shared {
         *lock(&session.site.overview) = Some((Instant::now(), new.clone()));
     }
     Ok(new)
 }
 
-pub(super) fn build_overview(view: View<'_>, caller: &Caller) -> Value {
+pub(super) fn build_overview(view: View<'_>, forecast: &Forecast, caller: &Caller) -> Value {
     let mut reasons = Reasons::few();
     let mut counts: BTreeMap<&str, u64> = ["running", "waiting", "ended"].map(|kind| (kind, 0)).into();
     let (mut failed, mut stalled) = (Vec::new(), Vec::new());
@@ -124,19 +137,28 @@ pub(super) fn build_overview(view: View<'_>, caller: &Caller) -> Value {
         view.core.nodes().filter(|node| !view.diagnoses.slow_evidence(node.record.id, view.now).is_empty());
     let slow: Vec<Value> = slow.take(MAX_LISTED).map(|node| node_line(node, view, caller)).collect();
     let pools = view.core.overview();
-    let pools: Vec<Value> =
-        pools.iter().map(|(name, pool)| pool_line(name, pool, view, caller, &mut reasons)).collect();
+    let pools: Vec<Value> = pools
+        .iter()
+        .map(|(name, pool)| pool_line(name, pool, view, forecast, caller, &mut reasons))
+        .collect();
     json!({ "pools": pools, "jobs": counts, "failed": failed, "stalled": stalled, "broken": broken, "slow": slow })
 }
 
-fn pool_line(name: &str, pool: &Pool, view: View<'_>, caller: &Caller, reasons: &mut Reasons) -> Value {
+fn pool_line(
+    name: &str,
+    pool: &Pool,
+    view: View<'_>,
+    forecast: &Forecast,
+    caller: &Caller,
+    reasons: &mut Reasons,
+) -> Value {
     let share = &pool.share;
     let parts =
         [&share.used, &share.in_transition, &share.reserved, &share.free, &share.cordoned, &share.lost];
     // Count GPUs if there are any, and otherwise slots.
     let has_gpus = parts.iter().any(|part| part.gpus > 0);
     let amount = |part: &Amount| if has_gpus { part.gpus } else { part.slots };
-    let next = pool.next.and_then(|id| view.core.job(id));
+    let next = first_of(jobs_in(name, forecast, view), forecast).map(|(job, _)| job);
     let next_waits = next.map(|job| reasons.of(job, view)).unwrap_or_default();
     json!({
         "group": name,
@@ -148,19 +170,19 @@ fn pool_line(name: &str, pool: &Pool, view: View<'_>, caller: &Caller, reasons: 
         "next": next.map(|job| json!({
             "job": job.label(), "nodes": job.spec.nodes, "waits_for": next_waits, "seen": caller.sees(&job.spec.user),
         })),
-        "idle": idle_reasons(pool, next.map(Job::label)),
+        "idle": idle_reasons(pool, pool.head.map(|id| view.core.label(id))),
     })
 }
 
 /// The reasons why a group's nodes are idle.
-fn idle_reasons(pool: &Pool, next: Option<String>) -> Vec<String> {
+fn idle_reasons(pool: &Pool, head: Option<String>) -> Vec<String> {
     let nodes = |n: usize| counted(n, "node");
     let mut lines = Vec::new();
     let mut open = pool.idle - pool.reserved.min(pool.idle);
     if pool.reserved > 0 {
-        let job = next.unwrap_or_else(|| "a job".into());
+        let job = head.unwrap_or_else(|| "a job".into());
         lines.push(format!(
-            "{} reserved for {job}, which is next and needs more nodes than are free",
+            "{} reserved for {job}, which needs more nodes than are free",
             nodes(pool.reserved)
         ));
     }
