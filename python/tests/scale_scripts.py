@@ -10,7 +10,7 @@ import tempfile
 import warnings
 from collections import Counter
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy
@@ -49,6 +49,21 @@ def focal(output, target):
     return ((1 - (-each).exp()).square() * each).mean()
 
 
+def below_median(output, target):
+    losses = (output - target).square().mean(1)
+    return losses[losses <= losses.median()].mean()
+
+
+def hardest_by_index(output, target):
+    losses = (output - target).square().mean(1)
+    return losses[losses.detach().argsort()[len(losses) // 2 :]].mean()
+
+
+def loop_with_a_branch(output, target):
+    pairs = zip(output, target, strict=True)
+    return sum((F.mse_loss if wanted[0] > 0 else F.l1_loss)(row, wanted) for row, wanted in pairs) / len(output)
+
+
 def two_tokens(output, labels):
     return entropy(output, labels) + 0.3 * entropy(output[:, :-1].flip(-1), labels[:, 1:])
 
@@ -73,6 +88,12 @@ VECTOR_LOSSES = {
     "root of a mean": lambda y, t: F.mse_loss(y, t).sqrt(),
     "dice": dice,
     "variance": lambda y, t: F.mse_loss(y, t) - 0.1 * y.var(0).mean(),
+    "below the median": below_median,
+    "hardest by index": hardest_by_index,
+    "centred by a number": lambda y, t: F.mse_loss(y, t - t.mean().item()),
+    "loop with a branch": loop_with_a_branch,
+    "stacked terms": lambda y, t: (torch.tensor([0.3, 0.9]) * torch.stack([F.mse_loss(y, t), F.l1_loss(y, t)])).sum(),
+    "compiled sum": torch.compile(lambda y, t: 0.03 * (y - t).square().sum(), backend="aot_eager", dynamic=True),
 }
 TOKEN_LOSSES = {
     "cross entropy": entropy,
@@ -86,7 +107,21 @@ TOKEN_LOSSES = {
     "z-loss": lambda y, t: entropy(y, t) + 0.1 * y.logsumexp(-1).square().mean(),
 }
 COUPLED = ("hard examples", "contrastive", "root of a mean", "dice", "variance")
+COUPLED += ("below the median", "hardest by index", "centred by a number")
 UNEQUAL_TERMS = ("mean and sum", "two tokens", "z-loss")
+
+# What else a script may do, with the settings that this needs. These scripts have no pipeline.
+CUSTOM = {"custom_loop": True, "loss_in_model": False, "penalty": False}
+INSIDE = {"loss": "mean squared", "loss_in_model": True}
+FEATURES = {
+    "late mixing": {"loss": "mean squared"},
+    "tasks": INSIDE,
+    "optional head": INSIDE,
+    "log-variances": CUSTOM | {"loss": "mean squared"},
+    "shared noise": CUSTOM | {"loss": "mean squared"},
+    "time first": CUSTOM | {"loss": "cross entropy", "size": 2 * LENGTH, "norm": "layer", "noise": False},
+    "own counter": {"custom_loop": True, "interruption": "stop"},
+}
 
 
 class Warmup:
@@ -149,6 +184,7 @@ class Script:
     seeding: str
     interruption: str
     at: int
+    feature: str = "none"
 
     @classmethod
     def generate(cls, number):
@@ -161,7 +197,7 @@ class Script:
         loss = choice([*VECTOR_LOSSES, *TOKEN_LOSSES])
         norm = choice(["none", "layer", "layer", "batch", "batch", "frozen batch"])
         data = choice(["list", "tensors", "stream", "collated"])
-        return cls(
+        script = cls(
             number,
             ranks,
             (plan, later),
@@ -186,6 +222,8 @@ class Script:
             interruption=choice(["none", "stop", "stop", "crash"]),
             at=choice([1, 2, 3, 4, 5]),
         )
+        feature = choice([*FEATURES, *["none"] * 2 * len(FEATURES)])
+        return script if "pp" in plan + later else replace(script, feature=feature, **FEATURES.get(feature, {}))
 
     @property
     def seed(self):
@@ -197,13 +235,20 @@ class Script:
         in_pieces = "pp" in plans or "repro" in plans or ("microbatch" in plans and not self.custom_loop)
         outside = not self.loss_in_model and (self.custom_loop or "repro" in plans)
         return not (
-            (self.loss in COUPLED and set(plans.split()) != {"tp=2"})
+            (
+                (self.loss in COUPLED or self.feature in ("late mixing", "shared noise"))
+                and set(plans.split()) != {"tp=2"}
+            )
             or (self.norm == "batch" and in_pieces)
-            or (self.loss in UNEQUAL_TERMS and "repro" in plans)
+            or ((self.loss in UNEQUAL_TERMS or self.feature in ("tasks", "optional head")) and "repro" in plans)
             # Each rank would pad to its own length, and this mean includes the padding.
             or (self.loss == "z-loss" and self.data == "collated")
             # The graph cannot show whether 64 is a constant.
             or (self.loss == "sum by a constant" and outside)
+            # torch cannot index a DTensor with a boolean mask.
+            or (self.feature in ("tasks", "optional head") and "tp" in plans)
+            # A reproducible run cannot look into compiled code, because eager code rounds differently.
+            or (self.loss == "compiled sum" and "repro" in plans and outside)
         )
 
 
@@ -218,16 +263,37 @@ class Net(nn.Module):
         )
         self.head = nn.Linear(WIDTH, WORDS if tokens else WIDTH)
         self.criterion, self.penalty = (VECTOR_LOSSES | TOKEN_LOSSES)[script.loss], script.penalty
+        self.feature, self.mixes = script.feature, False
+        if script.feature in ("tasks", "optional head"):
+            self.even, self.odd = nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH)
+        if script.feature == "log-variances":
+            self.log_variances = nn.Parameter(torch.tensor([0.1, -0.2]))
         self.train(script.norm != "frozen batch")
 
     def forward(self, inputs, labels=None):
-        hidden = self.first(inputs)
+        hidden = self.first(0.7 * inputs + 0.3 * inputs.flip(0) if self.mixes else inputs)
         for layer in self.layers:
             hidden = layer(hidden)
+        output = self.head(hidden.cumsum(0) if self.feature == "time first" else hidden)
         if labels is None:
-            return self.head(hidden)
-        loss = self.criterion(self.head(hidden), labels)
+            return (output, self.log_variances.clamp(-3, 3)) if self.feature == "log-variances" else output
+        loss = self.criterion(output, labels) if self.feature != "tasks" else 0
+        if self.feature in ("tasks", "optional head"):
+            rare = labels[:, 0] > 1
+            for head, rows in [(self.odd, rare), (self.even, ~rare)][: 2 if self.feature == "tasks" else 1]:
+                loss = loss + F.mse_loss(head(output[rows]), labels[rows]) if rows.any() else loss
         return loss + 0.05 * self.head.weight.square().sum() if self.penalty else loss
+
+
+def loss_in_loop(script, model, criterion, inputs, labels, generator):
+    if script.feature == "time first":
+        return criterion(model(inputs.T).transpose(0, 1), labels)
+    if script.feature == "log-variances":
+        output, logs = model(inputs)
+        return ((-logs).exp() * torch.stack([criterion(output, labels), F.l1_loss(output, labels)]) + logs).sum()
+    if script.feature == "shared noise":
+        labels = torch.randn(labels.shape, generator=generator)
+    return criterion(model(inputs), labels)
 
 
 class Stream(IterableDataset):
@@ -310,16 +376,21 @@ def train(script, plan, losses, checkpoints=None, interruption="none"):
     scaler = torch.amp.GradScaler("cpu", growth_interval=2, enabled=script.scaler)
     samples, loader = dataset(script)
     clip = 0.5 if script.clip else None
+    generator, done = torch.Generator().manual_seed(1), 0
     for _ in range(EPOCHS if script.epoch_loop else 1):
         epochs, stopping = 1 if script.epoch_loop else EPOCHS, False
         batches = running.batches(samples, script.size, epochs=epochs, checkpoints=checkpoints, every=2, **loader)
         for index, (inputs, labels) in enumerate(batches):
+            net.mixes = script.feature == "late mixing" and running.steps >= 2
             if script.noise:
                 inputs = inputs * numpy.random.uniform(0.5, 1.5)
             batch = {"inputs": inputs, "labels": labels} if script.loss_in_model else (inputs, labels)
             steps = ((running.steps if script.epoch_loop else index) + 1) % script.accumulate == 0
             if script.custom_loop:
-                loss = criterion(model(inputs), labels) if criterion else model(**batch)
+                loss = (
+                    loss_in_loop(script, model, criterion, inputs, labels, generator) if criterion else model(**batch)
+                )
+                loss = loss * 0.9**done if script.feature == "own counter" else loss
                 scaler.scale(loss / script.accumulate).backward()
                 if steps:
                     if clip:
@@ -330,6 +401,7 @@ def train(script, plan, losses, checkpoints=None, interruption="none"):
                     optimizer.zero_grad()
             else:
                 losses[running.steps] = running.step(batch, clip=clip).item()
+            done += running.last
             if scheduler and steps and running.last:
                 scheduler.step()
             if running.steps + 1 == script.at and running.last:

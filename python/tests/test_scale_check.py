@@ -120,8 +120,8 @@ for batch in run.batches(data, 4):
 """)
     assert check(str(script), [], "dp=2", None) == 0
     message, _ = capfd.readouterr()
-    # The gradients, 80 bytes for the loss weight, and 20 per model for its unused parameters.
-    assert "weights            128 B" in message and "all-reduce         248 B" in message
+    # The gradients, 104 bytes for the loss weight, and 20 per model for its unused parameters.
+    assert "weights            128 B" in message and "all-reduce         272 B" in message
 
 
 VERIFIED = """

@@ -296,3 +296,51 @@ def test_adafactor_is_refused_with_sharded_parameters():
                 scale.start(plan).shard(net(), torch.optim.Adafactor)
 
     run(2, body)
+
+
+class Progress:
+    def __init__(self):
+        self.worse, self.centre = 0, torch.zeros(4)
+
+
+def counting(plan, directory=None, stop=None, limit=9):
+    """Returns the outputs and the script's own variables, on which the training depends."""
+    running = start(plan)
+    model, optimizer = running.shard(net(), sgd)
+    step, best, shift, progress, _seen = 0, float("inf"), torch.zeros(4), Progress(), 0
+    centre, settings, last = progress.centre, {"decay": 1.0}, None
+    for number in range(3):
+        total = 0
+        for inputs, target in epoch(running, checkpoints=directory):
+            loss = functional.mse_loss(model(inputs) + centre + shift + (0 if last is None else last), target)
+            last = torch.full((1, 4), step / 10)
+            update(optimizer, settings["decay"] * loss * (1 + step + number + min(best, limit)) / 20)
+            step, total, shift, _seen, limit = step + 1, total + shift.sum(), shift + 0.1, _seen + 1, limit - 0.5
+            progress.centre.data.add_(0.1)
+            settings["decay"] *= 0.9
+            if plan is not None and running.steps + 1 == stop:
+                running.stop()
+        if step == stop:
+            return None
+        score = float(outputs(model)[0].square().mean())
+        best, progress.worse = min(best, score), progress.worse + 1
+    return outputs(model), step, best, total, progress.worse, limit, _seen
+
+
+@pytest.mark.parametrize("stop", [2, 6, 7])
+def test_a_resumed_script_continues_with_its_own_numbers_and_tensors(tmp_path, stop):
+    def resumed(rank):
+        *found, seen = counting("dp=3", tmp_path)
+        torch.testing.assert_close(found, counting(None)[:-1])
+        assert seen == 9 - stop
+
+    run(2, lambda rank: counting("zero=3", tmp_path, stop))
+    run(3, resumed)
+
+
+def test_a_number_that_begins_with_another_value_is_not_restored(tmp_path):
+    def body(rank):
+        counting("", tmp_path, stop=2)
+        assert counting("", tmp_path, limit=20)[-2] == 20 - 0.5 * 7
+
+    run(1, body)

@@ -101,6 +101,10 @@ def test_sums_and_masked_means_in_other_forms_equal_one_process():
         "rewards": lambda y, t: 0.07 * torch.stack([-p * r for p, r in zip(y[:, 0], t[:, 0], strict=True)]).sum(),
         "einsum": lambda y, t: 0.03 * torch.einsum("ij,ij->", y - t, y - t),
         "Python mean": lambda y, t: sum(each_sample(y, t)) / len(y),
+        "Python shares": lambda y, t: sum((a - b).square().sum() / len(y) for a, b in zip(y, t, strict=True)),
+        "two terms for each": lambda y, t: sum(each_sample(y, t) + each_sample(y, -t)) / len(y),
+        "slices": lambda y, t: sum(errors(y[i : i + 1], t[i : i + 1]).mean() for i in range(len(y))) / len(y),
+        "stacked terms": lambda y, t: torch.tensor([0.3, 0.9]) @ torch.stack([errors(y, t).mean(), y.abs().mean()]),
         "mean of means": masked(lambda loss, mask: loss.mean() / mask.mean()),
         "mean by a number": masked(lambda loss, mask: loss.mean() / mask.mean().item()),
         "mean of rows": masked(lambda loss, mask: (loss.sum(1) / mask.sum(1).clamp(min=1)).mean()),
@@ -253,9 +257,117 @@ def test_terms_over_selected_samples_equal_one_process():
     run(2, body)
 
 
-def test_a_compiled_loss_with_a_hidden_count_is_refused():
+class Tasks(nn.Module):
+    """Computes a mean for each task that is present."""
+
+    def __init__(self, shared=False, divide=lambda loss, tasks: loss):
+        super().__init__()
+        self.layers, self.divide = tower(), divide
+        self.heads = nn.ModuleList([nn.Linear(4, 4)] * 3 if shared else (nn.Linear(4, 4) for _ in range(3)))
+
+    def forward(self, batch):
+        hidden, target, tasks = self.layers(batch[0]), *batch[1:]
+        rows = {task: tasks == task for task in tasks.unique().tolist()}
+        loss = sum(functional.mse_loss(self.heads[task](hidden[each]), target[each]) for task, each in rows.items())
+        return self.divide(loss, len(rows))
+
+
+def test_parts_with_different_tasks_equal_one_process_or_are_refused():
+    # In the second batch, both ranks have two tasks, and every microbatch has one.
+    tasks = [0, 1, 2] * 4 + [0] * 4 + [1] * 4 + [2] * 4
+    data = [(*pair, task) for pair, task in zip(pairs(24), tasks, strict=True)]
+
     def body(rank):
-        Case(tower, pairs(), 7, torch.compile(functional.mse_loss, backend="aot_eager")).check("dp=2", manual=True)
+        for plan, manual in ("dp=2", True), ("microbatch=2", False):
+            Case(Tasks, data, 12).check(plan, manual=manual)
+            with pytest.raises(scale.PlanError, match="a term that only some parts of the batch have"):
+                Case(lambda: Tasks(shared=True), data, 12).train(plan, manual)
+        # The two samples of a rank have two tasks, which looks like a sum over the samples.
+        with pytest.raises(scale.PlanError, match="is a mean or a sum"):
+            Case(Tasks, data, 4).train("dp=2")
+        Case(Tasks, data, 4, shard={"reduction": "mean"}).check("dp=2")
+        with pytest.raises(scale.PlanError, match="neither a mean nor a sum"):
+            Case(lambda: Tasks(divide=lambda loss, tasks: loss / tasks), data, 12).train("microbatch=2")
+
+    run(2, body)
+
+
+def test_log_variances_from_the_model_take_the_weights_of_their_terms():
+    class Model(Uncertain):
+        def forward(self, inputs):
+            return self.layers(inputs), self.factors.clamp(-3, 3)
+
+    def loss(outputs, target):
+        output, logs = outputs
+        return ((-logs).exp() * torch.stack([errors(output, target).mean(), output.abs().mean()]) + logs).sum()
+
+    def body(rank):
+        for plan in "dp=2", "reproducible microbatch=2":
+            Case(Model, pairs(), 7, loss).check(plan, manual=True)
+
+    run(2, body)
+
+
+def test_a_model_with_time_first_may_have_as_many_steps_as_samples():
+    class Model(nn.Linear):
+        def __init__(self, dim):
+            super().__init__(4, 4)
+            self.dim = dim
+
+        def forward(self, inputs):
+            return super().forward(inputs).cumsum(self.dim)
+
+    def case(dim, length):
+        data = list(zip(*torch.randn(2, 8, length, 4, generator=torch.Generator().manual_seed(1)), strict=True))
+        return Case(
+            lambda: Model(dim), data, 8, manual=lambda model, batch: errors(model(batch[0].transpose(0, 1)), 1).mean()
+        )
+
+    def body(rank):
+        case(0, 4).check("dp=2")
+        with pytest.raises(scale.PlanError, match="depends on the other samples"):
+            case(1, 3).train("dp=2")
+
+    run(2, body)
+
+
+def test_padding_that_differs_only_in_a_later_batch_is_refused():
+    def padded(model, batch):
+        length = 3 + int(batch[2][0] == 12)
+        return errors(model(batch[0]), batch[1])[:, :length].mean()
+
+    def body(rank):
+        data = [(*pair, at) for at, pair in enumerate(pairs(18))]
+        with pytest.raises(scale.PlanError, match="the ranks pad differently"):
+            Case(tower, data, 6, manual=padded).train("dp=2")
+
+    run(2, body)
+
+
+def test_a_custom_function_must_state_its_reduction():
+    class Squares(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx, output, target):
+            ctx.error = output - target
+            return 0.05 * ctx.error.square().sum()
+
+        @staticmethod
+        def backward(ctx, gradient):
+            return 0.1 * gradient * ctx.error, None
+
+    def body(rank):
+        case = Case(tower, pairs(), 7, Squares.apply)
+        with pytest.raises(scale.PlanError, match='a compiled or custom function.*`reduction="sum"`'):
+            case.train("dp=2", manual=True)
+        replace(case, shard={"reduction": "sum"}).check("dp=2", manual=True)
+
+    run(2, body)
+
+
+def test_a_compiled_loss_equals_one_process_unless_it_hides_a_count():
+    def body(rank):
+        for loss in functional.mse_loss, summed:
+            Case(tower, pairs(), 7, torch.compile(loss, backend="aot_eager")).check("dp=2", manual=True)
         hidden = Case(
             tower, pairs(), 7, torch.compile(masked(lambda loss, mask: loss.sum() / mask.sum()), backend="aot_eager")
         )

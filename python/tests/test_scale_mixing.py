@@ -4,6 +4,7 @@ import copy
 import pickle
 from dataclasses import replace
 
+import numpy
 import pytest
 import torch
 from firefly import scale
@@ -11,6 +12,7 @@ from firefly.scale.results import gather_results
 from harness import run
 from scale_compare import Case, sgd, whole
 from test_scale_defaults import pairs, tower
+from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import default_collate
 
@@ -289,7 +291,7 @@ def test_the_trial_sees_more_than_a_small_microbatch():
         return F.mse_loss(output, target) + output[:2].square().mean()
 
     def body(rank):
-        for loss in balanced, first_two:
+        for loss in balanced, first_two, of_losses(lambda losses: (losses / losses.detach().mean()).mean()):
             running = scale.start("dp=2 microbatch=2")
             running.shard(tower(), sgd, loss)
             with pytest.raises(scale.PlanError, match="neither a mean nor a sum"):
@@ -298,20 +300,142 @@ def test_the_trial_sees_more_than_a_small_microbatch():
     run(2, body)
 
 
+def of_losses(reduce):
+    return lambda output, target: reduce((output - target).square().mean(1))
+
+
+def test_a_selection_by_a_statistic_is_refused():
+    half = torch.tensor(3)
+    selections = (
+        lambda losses: losses[losses < losses.median()].mean(),
+        lambda losses: losses[losses < losses.median().item()].mean(),
+        lambda losses: losses[losses.detach().topk(len(losses) // 2).indices].mean(),
+        lambda losses: (losses * (losses.argsort().argsort() < half)).mean(),
+        lambda losses: (losses - losses.median()).relu().mean(),
+    )
+    by_target = (
+        lambda y, t: (y - t)[t[:, 0] > t[:, 0].median()].square().mean(),
+        lambda y, t: F.mse_loss(y, t / (t.std().item() + 1e-8)),
+    )
+    harmless = (
+        of_losses(lambda losses: losses[losses < 2.5].mean()),
+        of_losses(lambda losses: losses[losses.argsort()].mean() + 0 * (losses < losses.median()).sum().item()),
+        lambda y, t: (errors := (y - t).square())[errors > errors.median(1, keepdim=True).values].mean(),
+    )
+
+    def before_forward(model, inputs, target, step):
+        with torch.no_grad():
+            hardest = (model(inputs) - target).square().sum(1).topk(3).indices
+        F.mse_loss(model(inputs[hardest]), target[hardest]).backward()
+
+    def later(model, inputs, target, step):
+        (of_losses(selections[0]) if step > 1 else F.mse_loss)(model(inputs), target).backward()
+
+    def body(rank):
+        for loss in *map(of_losses, selections), *by_target:
+            with pytest.raises(scale.PlanError, match="a statistic of the batch"):
+                case(loss=loss).train("dp=2")
+        # The three hardest of six samples are often those of their halves by chance.
+        with pytest.raises(scale.PlanError, match="neither a mean nor a sum"):
+            Case(tower, pairs(12), 12, of_losses(selections[2])).train("dp=2")
+        for each in before_forward, later:
+            with pytest.raises(scale.PlanError, match="a statistic of the batch|from other samples"):
+                loop(each)
+        for loss in harmless:
+            case(loss=loss).check("dp=2")
+
+    run(2, body)
+
+
+def test_the_hardest_tokens_are_found_behind_large_logits(monkeypatch):
+    monkeypatch.setattr(scale.mixing, "_MAX_ACTIVATIONS", 12)
+
+    def hardest(output, target):
+        losses = F.cross_entropy(
+            output.view(-1, 2, 2).flatten(0, 1), (target[:, :2] > 0).long().flatten(), reduction="none"
+        )
+        return losses[losses >= losses.median()].mean()
+
+    def body(rank):
+        with pytest.raises(scale.PlanError, match="a statistic of the batch"):
+            case(loss=hardest).train("dp=2")
+
+    run(2, body)
+
+
+class Mixer(nn.Module):
+    """Mixes its inputs from the call with the number `start`."""
+
+    def __init__(self, mix, start):
+        super().__init__()
+        self.layers, self.mix, self.start, self.calls = tower(), mix, start, 0
+
+    def forward(self, inputs):
+        self.calls += 1
+        return self.layers(self.mix(inputs) if self.calls >= self.start else inputs)
+
+
+def test_mixing_inside_the_model_is_refused_whenever_it_starts():
+    def flipped(inputs):
+        return torch.lerp(inputs, inputs.flip(0), numpy.random.beta(2, 2))
+
+    def noisy(inputs):
+        return inputs + 1e-2 * torch.from_numpy(numpy.random.randn(*inputs.shape)).float()
+
+    def body(rank):
+        for mix, start, data in (mixup, 1, pairs(8)), (flipped, 2, pairs(16)), (flipped, 3, pairs(40)):
+            for manual in False, True:
+                mixing = Case(lambda mix=mix, start=start: Mixer(mix, start), data, 8, F.mse_loss)
+                with pytest.raises(scale.PlanError, match="depends on the other samples|neither a mean nor a sum"):
+                    mixing.train("dp=2", manual)
+        Case(lambda: Mixer(noisy, 1), pairs(16), 8, F.mse_loss).train("dp=2", manual=True)
+
+    run(2, body)
+
+
+def draw_with_torch(seed, **options):
+    return with_noise(torch.Generator().manual_seed(seed), lambda each, n: torch.randn(n, generator=each), options)
+
+
+def draw_with_numpy(seed, **options):
+    return with_noise(
+        numpy.random.default_rng(seed), lambda each, n: torch.tensor(each.normal(size=n)).float(), options
+    )
+
+
+def with_noise(generator, draw, options):
+    """The loss of `run.step` has the noise as its target."""
+    case = Case(
+        tower, pairs(24), 12, lambda output, _: F.mse_loss(output, draw(generator, output.shape)), shard=options
+    )
+    case.generator = generator
+    return case
+
+
 def test_noise_that_all_ranks_share_is_refused():
-    def noisy(generator, as_input):
+    def noisy(generator, use):
         def body(model, inputs, target, step):
-            noise = torch.randn(inputs.shape, generator=generator)
-            F.mse_loss(model(noise if as_input else inputs + 0.1 * noise), target).backward()
+            inputs, target = use(inputs, target, torch.randn(inputs.shape, generator=generator))
+            F.mse_loss(model(inputs), target).backward()
 
         return body
 
     def body(rank):
-        for as_input in False, True:
+        for use in (
+            lambda x, t, noise: (x + 0.1 * noise, t),
+            lambda x, t, noise: (noise, t),
+            lambda x, t, noise: (x, noise),
+        ):
             with pytest.raises(scale.PlanError, match="the same noise.*add the rank to the seed"):
-                loop(noisy(torch.Generator().manual_seed(1), as_input))
+                loop(noisy(torch.Generator().manual_seed(1), use))
             for generator in None, torch.Generator().manual_seed(1 + rank):
-                loop(noisy(generator, as_input))
+                loop(noisy(generator, use))
+        for draw in draw_with_torch, draw_with_numpy:
+            with pytest.raises(scale.PlanError, match="the same noise.*add the rank to the seed"):
+                draw(1).train("dp=2")
+            # The trial leaves the generator as it was.
+            weights = [[*draw(1 + rank, **options).train("dp=2")[1].parameters()] for options in ({}, {"exact": False})]
+            torch.testing.assert_close(*weights)
 
     run(2, body)
 

@@ -4,7 +4,7 @@
 
 It counts the CPU time of each rank's main thread in 100 steps, which include one comparison of the replicas. The checks
 include reading and weighing the terms of the loss. The all-reduce of its weights, which every step needs anyway, is
-shown separately.
+shown separately. So is the repeated trial, of which the share includes one in 1,000 steps, as in a long run.
 """
 
 import argparse
@@ -18,13 +18,14 @@ from common import table, write
 from llama import SAMPLES, model_and_data
 from turns import Ranks, serve
 
-RANKS, FIRST_STEPS, STEPS = 2, 2, 100
+RANKS, FIRST_STEPS, STEPS, TRIAL_INTERVAL = 2, 2, 100, 1000
 
 
 class Timer:
     """Adds up the CPU time of the functions that it wraps."""
 
     seconds = 0.0
+    calls = 0
     is_running = False
 
     def wrap(self, owner: Any, name: str, sign: int = 1) -> None:
@@ -38,7 +39,7 @@ class Timer:
             try:
                 return function(*args, **kwargs)
             finally:
-                self.is_running = outer
+                self.is_running, self.calls = outer, self.calls + 1
                 self.seconds += sign * (time.thread_time() - began)
 
         vars(timed).update(vars(function))
@@ -50,9 +51,11 @@ def rank_main(plan: str) -> None:
     from firefly import scale
     from firefly.scale.equality import EqualityChecks
     from firefly.scale.mixing import Mixing
+    from firefly.scale.trial import Trial
     from firefly.scale.weighting import Weighting, Weights
 
-    timer, weights = Timer(), Timer()
+    timer, weights, trials = Timer(), Timer(), Timer()
+    trials.wrap(Trial, "run")
     weights.wrap(Weighting, "sum")
     for name in "before_step", "after_update", "_before_forward":
         timer.wrap(EqualityChecks, name)
@@ -72,14 +75,16 @@ def rank_main(plan: str) -> None:
         for batch in run.batches(data, len(data), epochs=FIRST_STEPS + STEPS):
             if run.steps == FIRST_STEPS:
                 first, timer.seconds, weights.seconds, began = timer.seconds, 0.0, 0.0, time.thread_time()
+                trials.seconds = trials.calls = 0
             if loop == "run.step":
                 run.step(batch)
             else:
                 model(**batch).loss.backward()
                 optimizer.step()
                 optimizer.zero_grad()
-        checks = timer.seconds - (0 if loop == "run.step" else weights.seconds)
-        return first, checks / STEPS, weights.seconds / STEPS, (time.thread_time() - began) / STEPS
+        checks = (timer.seconds - trials.seconds - (0 if loop == "run.step" else weights.seconds)) / STEPS
+        step, trial = (time.thread_time() - began - trials.seconds) / STEPS, trials.seconds / trials.calls
+        return first, checks + trial / TRIAL_INTERVAL, weights.seconds / STEPS, step, trial
 
     serve(measure)
 
@@ -98,8 +103,8 @@ def main() -> None:
             for loop in "run.step", "custom":
                 seconds = result[f"{plan} {loop}"] = max(ranks.measure(loop), key=lambda each: each[1])
                 rows.append([plan, loop, *(f"{1000 * each:.2f}" for each in seconds), f"{seconds[1] / seconds[3]:.2%}"])
-    columns = ["plan", "loop", "first checks, ms", "checks, ms", "all-reduce, ms", "step, ms", "checks (target 1 %)"]
-    table("CPU time per step of a small Llama", columns, rows)
+    columns = ["plan", "loop", "first checks, ms", "checks, ms", "all-reduce, ms", "step, ms", "later trial, ms"]
+    table("CPU time per step of a small Llama", [*columns, "checks (target 1 %)"], rows)
     write(args.json, {"seconds": result})
 
 

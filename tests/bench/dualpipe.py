@@ -6,6 +6,11 @@ A layer sleeps equally long for its forward pass, its input gradient and its wei
 `run.step` minus the time asleep, averaged over the ranks, so it includes transfers and Python's own work. All ranks
 share one link: the loopback interface of a new network namespace, limited with `tc`. With experts, the defaults make
 the all-to-all of a forward pass as long as its computation. The schedules alternate. Needs root.
+
+With `pp=2 ep=2` and 8 microbatches, DualPipe leaves 10 of a rank's 32 passes without a partner, and each of them waits
+for two all-to-alls of time a. It also idles for one pass of time t. 1F1B waits for all 64, and idles for 6 t + 8 a. So
+the ratio is at least (t + 20 a) / (6 t + 72 a), or 0.25 with the defaults. That leaves out the transfers between
+stages, of which DualPipe has twice as many on the same link.
 """
 
 import argparse

@@ -23,7 +23,7 @@ from .plan import PlanError
 from .tree import local
 from .variables import Path, attributes, find_paths, name_of, unique, value_at
 
-__all__ = ["Averages"]
+__all__ = ["Averages", "sampled_checksum"]
 
 # So many values of each tensor show whether it has changed.
 _SAMPLED = 64
@@ -104,7 +104,7 @@ class _Copy:
         self.current: Callable[[], Any] = (
             weakref.ref(value) if isinstance(value, nn.Module) else partial(value_at, path, is_same)
         )
-        self._checksum: int | None = _sampled_checksum(self.tensors())
+        self._checksum: int | None = sampled_checksum(self.tensors())
         self._initial = self._counters()
 
     def tensors(self) -> list[torch.Tensor]:
@@ -114,7 +114,7 @@ class _Copy:
 
     def has_changed(self) -> bool:
         tensors = self.tensors()
-        if tensors and self._checksum is not None and self._checksum != _sampled_checksum(tensors):
+        if tensors and self._checksum is not None and self._checksum != sampled_checksum(tensors):
             self._checksum = None
         return bool(tensors) and self._checksum is None
 
@@ -167,7 +167,7 @@ def _address(tensor: torch.Tensor) -> int:
     return (tensor.layout == torch.strided and local(tensor.detach()).data_ptr()) or id(tensor)
 
 
-def _sampled_checksum(tensors: Iterable[torch.Tensor]) -> int:
+def sampled_checksum(tensors: Iterable[torch.Tensor]) -> int:
     """Reads values, because a tensor's version does not count the changes that are made through `.data`."""
     samples = [
         values.flatten()[:: max(values.numel() // _SAMPLED, 1) | 1].float()

@@ -59,7 +59,9 @@ class Outputs:
     def later_coupling(self, operations: frozenset[str], losses: Sequence[torch.Tensor], samples: int) -> str | None:
         """Like `coupling`, after the first steps. A loss with new operations is examined when it comes again."""
         self._waits -= self.wants_marks
-        if operations not in self._examined and len(self._examined) < _MAX_LOSSES:
+        # The first step has run compiled code eagerly, and marks would make torch compile it again.
+        is_new = operations not in self._examined and "CompiledFunctionBackward" not in operations
+        if is_new and len(self._examined) < _MAX_LOSSES:
             self._examined[operations], self._waits = False, _MAX_WAITS
         if self._examined.get(operations, True) or not self._shapes:
             self._shapes = {}
@@ -75,7 +77,7 @@ class Outputs:
             self._shapes.clear()
 
         def marked(tensor: torch.Tensor) -> torch.Tensor:
-            if tensor.grad_fn and tensor.numel() > 1:
+            if tensor.grad_fn and tensor.numel() > 1 and not is_regulariser(tensor.grad_fn):
                 tensor = _Alias.apply(tensor)
                 self._shapes[tensor.grad_fn] = tensor.shape
             return tensor

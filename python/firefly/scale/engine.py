@@ -157,6 +157,11 @@ class Engine:
             self.router.share_statistics(parts[0].statistics)
         self._settings.remember()
 
+    def settle(self) -> None:
+        """Applies the script's changes now, so that a trial does not undo them when it restores the attributes."""
+        self._follow_changes()
+        self._settings.remember()
+
     def _requires_grad(self) -> list[bool]:
         return [param.requires_grad for part in self._parts for param in part.parameters()]
 

@@ -1,5 +1,6 @@
 """The moments at which a run checks that it equals the run in one process."""
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -21,6 +22,9 @@ __all__ = ["EqualityChecks"]
 
 # After the first step, the ranks compare their weights and batches once in so many steps.
 _INTERVAL = 100
+# A model may begin to mix samples at any step. The trial takes as long as a small step, so its intervals grow: it runs
+# in steps 1, 4, 16 and so on, then once in so many steps, and in the last step of each loop that is not much shorter.
+_MAX_TRIAL_INTERVAL, _LONG_LOOP = 1000, 200
 
 
 class EqualityChecks:
@@ -34,9 +38,10 @@ class EqualityChecks:
         """The number of optimizer steps."""
         self._compare_batch = plan.tensor_ranks * plan.pp > 1 and not is_dry_run()
         self._trial = None
+        # The number of optimizer steps from which the next trial is due.
+        self._next_trial = math.inf if is_dry_run() else 0
         if weighting.rules.exact and (plan.dp > 1 or plan.pp > 1 or plan.microbatch):
             self._trial = Trial(parts, plan, mesh["dp"].get_group(), device, weighting)
-            self._trial.done = is_dry_run()
             for part in parts:
                 share_router_load(inner(part), weighting.global_sum)
                 if isinstance(part, DistributedDataParallel):
@@ -45,17 +50,26 @@ class EqualityChecks:
         if plan.pp == 1 and (self._trial or self._compare_batch):
             parts[0].register_forward_pre_hook(only_for(parts[0], self._before_forward), with_kwargs=True, prepend=True)
 
-    def before_step(self, batch: Any, samples: int, pieces: Sequence[int], forward: Forward) -> None:
+    def before_step(self, batch: Any, pieces: Sequence[int], forward: Forward, pipeline: Any) -> None:
         """Checks a batch of `Run.step`, whose microbatches have `pieces` samples. This is a collective."""
         self._check_batch(batch)
         if self._trial:
             microbatched = len(pieces) > 1 or (self._plan.pp > 1 and self._plan.dp > 1)
             self._trial.batch_norms.microbatched = microbatched
-            if not self._trial.done and (microbatched or self._plan.dp > 1):
-                self._trial.run(batch, samples, max(pieces), forward, self._weighting.size)
+            if (microbatched or self._plan.dp > 1) and self._take_trial():
+                # Microbatches are always cut along the first dimension.
+                moved = not microbatched and self._has_time_first_layers()
+                if pipeline:
+                    pipeline.engine.settle()
+                self._trial.run(batch, sum(pieces), max(pieces), forward, self._weighting.size, moved)
                 self._weighting.rules.require_separable()
-                if self._weighting.batch is None:
+                if self._weighting.batch is None and not self.updates:
                     self._weighting.rules.require_distinct(batch, self._mesh["dp"].get_group())
+
+    def before_last_batch(self, steps: int) -> None:
+        """Asks for a trial at the end of a loop of so many steps."""
+        if steps >= min(self.updates / 10, _LONG_LOOP) and not is_dry_run():
+            self._next_trial = 0
 
     def after_update(self) -> None:
         """Compares the ranks after an optimizer step. This is a collective."""
@@ -64,6 +78,15 @@ class EqualityChecks:
             self._compare_batch = self._plan.tensor_ranks * self._plan.pp > 1
         if self.updates % _INTERVAL == 1 and self._plan.dp > 1 and not is_dry_run():
             require_equal_replicas(self._parts, self._plan, self._mesh, buffers=self._weighting.rules.exact)
+
+    def _has_time_first_layers(self) -> bool:
+        return any(getattr(each, "batch_first", True) is False for part in self._parts for each in part.modules())
+
+    def _take_trial(self) -> bool:
+        """Returns whether a trial is due, and if so plans the next."""
+        if due := self.updates >= self._next_trial:
+            self._next_trial = self.updates + min(3 * (self.updates + 1), _MAX_TRIAL_INTERVAL)
+        return due
 
     def _check_batch(self, batch: Any) -> None:
         if self._compare_batch:
@@ -74,19 +97,19 @@ class EqualityChecks:
     def _before_forward(self, model: nn.Module, args: Any, kwargs: Any) -> None:
         """Checks the model's arguments in a custom loop, which does not divide them into microbatches."""
         if self._weighting.automatic and self._weighting.mixing:
-            self._weighting.mixing.pause((args, kwargs) if torch.is_grad_enabled() else ())
+            self._weighting.mixing.pause((args, kwargs))
         if not self._weighting.automatic or not torch.is_grad_enabled():
             return
         self._check_batch((args, kwargs))
         if not self._trial:
             return
         self._trial.batch_norms.microbatched = self._plan.reproducible
-        if self._trial.done or not (self._plan.dp > 1 or self._plan.reproducible):
+        if not (self._plan.dp > 1 or self._plan.reproducible) or not self._take_trial():
             return
-        loaded, call = self._weighting.batch, pending_call(inner(model))
-        if loaded is None and any(getattr(each, "batch_first", True) is False for each in model.modules()):
+        loaded, mixing, call = self._weighting.batch, self._weighting.mixing, pending_call(inner(model))
+        time_first = self._has_time_first_layers()
+        if loaded is None and time_first:
             # Only `Run.batches` could tell which dimension has the samples.
-            self._trial.done = True
             return
 
         def forward(arguments: Any, context: Any) -> Any:
@@ -94,4 +117,5 @@ class EqualityChecks:
                 return call(*arguments[0], **arguments[1])
 
         samples = loaded[1] if loaded else count_samples((args, kwargs))
-        self._trial.run((args, kwargs), samples, samples, forward, self._weighting.call_size)
+        moved = time_first or bool(mixing and mixing.transposed)
+        self._trial.run((args, kwargs), samples, samples, forward, self._weighting.call_size, moved)

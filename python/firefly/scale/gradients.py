@@ -50,6 +50,7 @@ class Gradients:
         skipped = {param for group in experts for param in group.parameters()}
         self._params = [param for param in dict.fromkeys(self._all) if param not in skipped]
         self._index = {param: index for index, param in enumerate(self._params)}
+        weighting.rules.parameters.update(self._index.items())
         self._unsharded = {param: None for part in parts for param in unsharded_parameters(part)}
         self._used: set[int] = set()
         self._pending = False
@@ -173,6 +174,7 @@ class Gradients:
         if param in self._hooked or not (param.is_floating_point() or param.is_complex()):
             return
         self._hooked.add(param)
+        self._weighting.rules.parameters[param] = index
         if self._plan.pp == 1:
             self._weighting.watch(param)
         # A frozen parameter may be unfrozen later, but takes hooks only while it is trainable.

@@ -16,6 +16,7 @@ __all__ = [
     "constant_operand",
     "dimensions",
     "first_dimension",
+    "head_of",
     "inputs_of",
     "is_regulariser",
     "number",
@@ -27,10 +28,14 @@ __all__ = [
 
 _IN_REGULARISERS = re.compile(
     "(Add|Sub|Rsub|Mul|Div|Neg|Pow|Sqrt|Abs|Log|Log1P|Exp|Softplus|Relu|Sum|Mean|Mm|Norm|LinalgVectorNorm|MseLoss|Cat"
-    "|Std|Var|Sigmoid|Tanh|Reciprocal|Select|Slice|Unbind|Squeeze|Unsqueeze|Dot|Bmm"
+    "|Std|Var|Sigmoid|Tanh|Reciprocal|Select|Slice|Unbind|Squeeze|Unsqueeze|Dot|Bmm|Clamp.*|Hardtanh|Softmax"
     "|Stack|View|UnsafeView|ReshapeAlias|T|Transpose|Permute|ToCopy|Clone|Redistribute|_ToTorchTensor)Back"
 )
 _LAYERS = re.compile("(Addmm|Mm|Mv|Bmm|Convolution|Stack|Cat)Back")
+# These can join the outputs of several heads, of which another part of the batch may use others.
+_JOINING = re.compile("(IndexPut.*|IndexAdd|IndexCopy|.*Scatter.*|Stack|Cat|Where)Back|.*CopySlices")
+_SELECTING = re.compile("(Index|IndexSelect|MaskedSelect)Back")
+_MAX_HEAD_NODES = 24
 
 
 def walk(roots: Iterable[Any], stop: Container[Any] = ()) -> Iterator[Any]:
@@ -87,11 +92,25 @@ def first_dimension(node: Any, *operations: str) -> tuple[int, ...]:
 def row_of(node: Any, samples: int) -> tuple[int, ...]:
     """Returns the shape of the tensor of which a node uses only one sample, as in a Python loop over the batch."""
     for each in islice(takewhile(lambda each: not _LAYERS.match(each.name()), chain(node)), 12):
-        if (shape := first_dimension(each, "Select", "Unbind"))[:1] == (samples,):
+        is_row = each.name().startswith("SliceBack") and samples > 1 == each._input_metadata[0].shape[0]
+        if (shape := first_dimension(each, "Select", "Unbind", *["Slice"] * is_row))[:1] == (samples,):
             source = source_of(each)
             other = source.name().startswith("Stack") or first_dimension(source, "Mean", "Sum")
             return () if other or samples == 1 == math.prod(shape[1:2]) else shape
     return ()
+
+
+def head_of(root: Any) -> tuple[torch.Tensor | None, bool, bool]:
+    """Returns the parameter nearest to a term of a loss, whether the term selects rows, and whether it omits any."""
+    head, selected, omits = None, False, False
+    for node in islice(walk([root]), _MAX_HEAD_NODES):
+        adds_terms = node.name().startswith("AddBack") and not node._input_metadata[0].shape
+        if adds_terms or _JOINING.match(node.name()):
+            break
+        head = getattr(node, "variable", None) if head is None else head
+        if _SELECTING.match(node.name()) and not hasattr(source_of(node), "variable"):
+            selected, omits = True, omits or node._input_metadata[0].shape[:1] != list(inputs_of(node)[0][:1])
+    return head, selected, omits
 
 
 def is_regulariser(root: Any) -> bool:

@@ -12,7 +12,7 @@ from firefly.data_order import share
 from .plan import PlanError
 from .tree import count_samples, map_tensors, tensors
 
-__all__ = ["split_batch"]
+__all__ = ["select_rows", "split_batch"]
 
 
 def split_batch(batch: Any, pieces: Sequence[range]) -> list[Any]:
@@ -31,14 +31,16 @@ def split_batch(batch: Any, pieces: Sequence[range]) -> list[Any]:
             f"collated into a first dimension of {rows}. Put the samples along the first dimension, or pack them into "
             "one row with `position_ids`"
         )
-    return [_rows(batch, part, rows) for part in (pieces if rows == samples else _even(rows, len(pieces)))]
+    return [select_rows(batch, part, rows) for part in (pieces if rows == samples else _even(rows, len(pieces)))]
 
 
 def _even(items: int, parts: int) -> list[range]:
     return [share(range(items), part, parts) for part in range(parts)]
 
 
-def _rows(batch: Any, part: range, rows: int) -> Any:
+def select_rows(batch: Any, part: range | list[int], rows: int) -> Any:
+    """Returns the rows `part` of a batch that has `rows` of them."""
+
     def of_tensor(tensor: torch.Tensor) -> torch.Tensor:
         if tensor.ndim == 0 or len(tensor) == 1:
             return tensor
@@ -47,7 +49,7 @@ def _rows(batch: Any, part: range, rows: int) -> Any:
                 f"microbatch: cannot split a batch of {rows} samples that has a tensor of shape {tuple(tensor.shape)}. "
                 "Put the samples along the first dimension of every tensor"
             )
-        return tensor[part.start : part.stop]
+        return tensor[part.start : part.stop] if isinstance(part, range) else tensor[part]
 
     def per_sample(value: Any) -> bool:
         """Collators leave strings and other plain values in lists."""
@@ -55,7 +57,7 @@ def _rows(batch: Any, part: range, rows: int) -> Any:
         return plain and len(value) == rows
 
     sliced = map_tensors(of_tensor, batch)
-    return tree_map(lambda each: each[part.start : part.stop] if per_sample(each) else each, sliced, is_leaf=per_sample)
+    return tree_map(lambda x: type(x)(x[at] for at in part) if per_sample(x) else x, sliced, is_leaf=per_sample)
 
 
 def _sequence_bounds(batch: Any) -> list[int]:

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
+from .replicas import persistent_buffers
 from .step import Context, Worker
 from .terms import Kind
 from .trial import SavedBuffers, without_activations
@@ -35,14 +36,16 @@ class Passes:
         self._parts, self._engine, self._weighting, self._device = parts, engine, weighting, device
         self._groups = [mesh[name].get_group() for name in (["dp"] if isinstance(engine, Worker) else ["dp", "pp"])]
         self._steps_in_backward, self._by_term = steps_in_backward, False
+        self._has_state = any(persistent_buffers(parts))
 
     def train(self, microbatches: Microbatches, weights: Weights, autocast: Context) -> Totals:
         """Accumulates the gradients of the global batch's loss. This is a collective."""
         single = len(microbatches) == 1 and isinstance(self._engine, Worker)
         if not self._by_term:
-            # A loss with one mean is never computed again. A sum is, if the loss also has a penalty.
+            # A loss with one mean is not computed again. A sum is, if the loss also has a penalty. A second term may
+            # appear at any step, but only a model with state needs a copy of its buffers for that.
             kinds = [*self._weighting.rules.kinds.values()]
-            once = weights.rules is None or (len(kinds) == 1 and Kind.SUM not in kinds)
+            once = weights.rules is None or (len(kinds) == 1 and Kind.SUM not in kinds and not self._has_state)
             buffers = SavedBuffers([] if once else self._parts)
             with self._weighting.suspended(weights):
                 self._engine.backward(microbatches, weights, autocast)

@@ -112,7 +112,7 @@ class Parts:
             return ()
         # The number of classes or tasks may equal that of the samples, above all in an epoch's last batch.
         while source and not self._call_of(source):
-            if source.name().startswith("Stack") or first_dimension(source, "Mean", "Sum"):
+            if source.name().startswith("Stack") or first_dimension(source, "Mean", "Sum", "Select", "Unbind"):
                 return ()
             source = next((each for each, _ in source.next_functions if each), None)
         return shape

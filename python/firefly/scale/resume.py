@@ -5,8 +5,7 @@ import random
 import warnings
 import zlib
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from operator import methodcaller
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy
@@ -22,21 +21,11 @@ from firefly.checkpoint.values import encode
 
 from .gradients import Gradients
 from .plan import PlanError
-from .variables import attributes, find_objects, find_paths, name_of, unique
+from .variables import GENERATORS, attributes, find_objects, find_paths, name_of, unique
 
 __all__ = ["FoundState", "Generators", "PendingGradients", "RateHistory"]
 
 _SAVED = (torch.amp.GradScaler, AveragedModel)
-# The functions that get and set the state of each kind of generator.
-_GENERATORS: dict[type, tuple[Callable[[Any], Any], Callable[[Any, Any], Any]]] = {
-    random.Random: (random.Random.getstate, random.Random.setstate),
-    numpy.random.RandomState: (methodcaller("get_state", legacy=False), numpy.random.RandomState.set_state),
-    numpy.random.Generator: (
-        lambda each: each.bit_generator.state,
-        lambda each, state: setattr(each.bit_generator, "state", state),
-    ),
-    torch.Generator: (lambda each: each.get_state().numpy(), lambda each, state: each.set_state(torch.tensor(state))),
-}
 
 
 class FoundState(Varying):
@@ -103,14 +92,14 @@ class Generators(Varying):
     def find(self, loading: Sequence[Any]) -> None:
         """Looks through the script's variables at the start of a loop, but not into the objects in `loading`."""
         known, self._known = self._known, {}
-        for path, each in find_paths(lambda value: type(value) in _GENERATORS, loading):
+        for path, each in find_paths(lambda value: type(value) in GENERATORS, loading):
             name = unique(f"{name_of(path)}:{type(each).__name__}", [name for name, _ in self._known.values()])
-            first = zlib.crc32(repr(encode(_GENERATORS[type(each)][0](each), name)).encode())
+            first = zlib.crc32(repr(encode(GENERATORS[type(each)][0](each), name)).encode())
             self._known[each] = known.get(each, (name, first))
 
     def entries(self) -> dict[str, Any]:
         return {
-            f"{name}.{dist.get_rank()}": [first, _GENERATORS[type(each)][0](each)]
+            f"{name}.{dist.get_rank()}": [first, GENERATORS[type(each)][0](each)]
             for each, (name, first) in self._known.items()
         }
 
@@ -125,7 +114,7 @@ class Generators(Varying):
             saved = own + [entry for key, entry in entries.items() if key.partition(".")[0] == name] or renamed
             # A generator continues one that was seeded alike. That of a new rank with its own seed stays as it is.
             if chosen := [entry for entry in saved if entry[0] == first] or own:
-                _GENERATORS[type(each)][1](each, chosen[0][1])
+                GENERATORS[type(each)][1](each, chosen[0][1])
 
 
 class RateHistory(Varying):

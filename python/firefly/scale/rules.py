@@ -2,8 +2,8 @@
 
 import math
 import re
-from collections.abc import Collection, Container, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections import Counter
+from collections.abc import Collection, Container, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -12,14 +12,18 @@ import torch.distributed as dist
 from torch.autograd.function import BackwardCFunction
 
 from .coupling import compares_all_pairs, takes_output
-from .graph import inputs_of
+from .graph import head_of, row_of
 from .plan import PlanError
 from .terms import Kind, Size, Term, as_sum, find_terms, mask_share, summed_count
-from .tree import checksum, local, tensors
+from .tree import checksum, tensors
 from .world import gather
 
-__all__ = ["Rules", "not_equal"]
+__all__ = ["SAME_NOISE", "Rules", "not_equal"]
 
+SAME_NOISE = (
+    "all ranks give their samples the same noise or weights. Draw noise from torch's global generator, or add the rank "
+    "to the seed of your own"
+)
 _WEIGHTED = re.compile("(Sum of Mul|Dot|Bmm) ")
 
 
@@ -39,8 +43,12 @@ class Rules:
         """The `exact=` of `Run.shard`, and whether it was given `weight=`."""
         self.reduction: str | None = None
         self.kinds: dict[str, Kind] = {}
-        self.compiled: Kind | None = None
-        """The kind of the model's whole loss, for compiled code, whose graph shows no terms."""
+        self.parameters: dict[torch.Tensor, int] = {}
+        """A number for each parameter, which is the same on all ranks."""
+        # The largest number of means over selected rows that a loss has had, by their identity.
+        self._selections = Counter[tuple[str, int | None]]()
+        # The kind of the whole loss, for compiled code, whose graph shows no terms.
+        self._compiled: Kind | None = None
         # The `numbers` that the model itself gave to each term in the trial.
         self._tried: dict[str, float] = {}
         # For each mean, its first number of samples and its first `numbers`. That is NaN once they have parted.
@@ -69,9 +77,29 @@ class Rules:
             for place, term in enumerate(terms):
                 if term.count is not None and self._follows_samples(place, term, size):
                     raise _unclear(term.name)
-                if term.count is not None:
+                # A loop that calls the model for each of two samples looks like two means.
+                if term.count is not None and not size.samples == 2 == sum(each.name == term.name for each in terms):
                     self._require_averaged_once((place, term.name), (size.samples, term.count, term.numbers))
-        return [self._shared(place, term, size) for place, term in enumerate(terms)]
+        return self.with_heads([self._shared(place, term, size) for place, term in enumerate(terms)])
+
+    def with_heads(self, terms: Sequence[Term]) -> list[Term]:
+        """Adds what identifies the terms if the parts of a batch have different ones."""
+        found, partial = [], set()
+        for term in terms:
+            head, selected, omits = (None, False, False) if term.kind is Kind.CONSTANT else head_of(term.node)
+            found.append(replace(term, head=None if head is None else self.parameters.get(head), selected=selected))
+            if omits:
+                partial.add(found[-1].identity)
+        numbers = Counter(term.identity for term in found if term.selected and term.kind is Kind.MEAN)
+        self._selections |= Counter({identity: numbers[identity] for identity in partial})
+        fewer = {identity for identity, number in numbers.items() if number < self._selections[identity]}
+        return [replace(term, ambiguous=True) if term.identity in fewer and self.exact else term for term in found]
+
+    def classify_compiled(self, kind: Kind) -> None:
+        """Takes the kind of the whole loss in a pass that ran compiled code eagerly."""
+        self._compiled = kind
+        if kind is Kind.COUPLED:
+            self.kinds |= {name: kind for name in self.kinds if name.startswith("Compiled")}
 
     def note_trial(self, terms: Sequence[Term], size: Size) -> None:
         """Records the factors of the model's own terms in a pass of the trial, which all ranks compute alike."""
@@ -105,6 +133,11 @@ class Rules:
         elif self.reduction == "sum":
             kinds |= dict.fromkeys(scaled, Kind.SUM)
         self.kinds |= kinds
+        if seen and self.unstated and not self._compiled:
+            sums = {kinds.get(name, rows[0].kind) is Kind.SUM for name, rows in seen.items()}
+            shares = ([(row.divided_by or 0) / row.labels for row in rows if row.labels] for rows in seen.values())
+            if sums != {False} or not all(map(_all_close, shares)):
+                self.classify_compiled(Kind.SUM if sums == {True} else Kind.UNCLEAR)
 
     def _scaled_outside(self, term: Term) -> bool:
         """Returns whether the loop has multiplied the model's own mean by a number, which may be a single sample's 1."""
@@ -120,10 +153,8 @@ class Rules:
 
     def _agreed(self, name: str, rows: Sequence["_Observed"]) -> Kind | None:
         """Returns the kind of a term, if what the ranks see of it says more than one rank's graph."""
-        kinds, counts, factors, shapes, sums, divisors, *_ = (set(column) for column in zip(*rows, strict=True))
+        kinds, counts, factors, sums, divisors, *_ = (set(column) for column in zip(*rows, strict=True))
         if self.exact and not self.stated:
-            if len(shapes - {None}) > 1:
-                raise not_equal(f"the loss ({name}) is a mean that includes padding, and the ranks pad differently")
             # A constant factor may equal the number of samples on some ranks, but then not on the others.
             if None not in sums and self.reduction != "mean":
                 return Kind.SUM if Kind.SUM in sums else Kind.UNCLEAR
@@ -156,29 +187,6 @@ class Rules:
                     "`for batch in run.batches(dataset, batch_size)`"
                 )
 
-    @contextmanager
-    def counting_masked(self, terms: Sequence[Term], size: Size, group: dist.ProcessGroup) -> Iterator[None]:
-        """The context of a backward pass. Raises on all ranks if a loss without a graph has counted something else.
-
-        The gradient of a compiled or custom loss function is zero wherever it has masked its input."""
-        used: list[float] = []
-
-        def count(gradients: Any, _: Any) -> None:
-            # f16 rounds small gradients to zero.
-            first = next((local(each) for each in gradients if each is not None and each.dtype != torch.float16), None)
-            if first is not None and first.ndim and size.labels and not len(first) % size.samples:
-                used.append(int(first.count_nonzero()) / size.labels)
-
-        opaque = [term for term in terms if isinstance(term.node, BackwardCFunction) and takes_output(term.node)]
-        with opaque[0].node.register_hook(count) if opaque else nullcontext():
-            yield
-        if not _all_close([each for theirs in gather(used, group) for each in theirs]):
-            raise PlanError(
-                "cannot tell what the loss was divided by: a compiled or custom function computes it, and ignores more "
-                "elements on some ranks than on others. No step was taken. Pass its count to run.shard, as in "
-                "`weight=lambda batch: (batch[1] != 0).sum()`"
-            )
-
     def require_separable(self) -> None:
         """Raises if a trial has found a term that couples samples."""
         if name := next((name for name, kind in self.kinds.items() if kind is Kind.COUPLED), None):
@@ -201,9 +209,17 @@ class Rules:
         varied = self._constants.get(term.name, term.count) != term.count
         stayed = term.overruled and self._samples.get(term.name, -1) == term.count
         if kind is Kind.UNCLEAR or varied or stayed:
-            raise _unclear(term.name)
+            raise _unclear(term.name, isinstance(term.node, BackwardCFunction))
         if kind is Kind.SUM:
             return replace(term, kind=kind, count=None)
+        if (
+            kind is Kind.MEAN
+            and term.name.startswith("Div")
+            and term.count == size.samples
+            and row_of(term.node, size.samples)
+        ):
+            # A loop adds up each sample's share, so the parts have different numbers of such terms.
+            kind = Kind.SAMPLES
         if self.stated or kind is not Kind.MEAN or term.count is None:
             count = size.samples if kind is Kind.SAMPLES and not self.stated else size.labels
             return replace(term, kind=Kind.LABELS, count=count)
@@ -242,8 +258,10 @@ class Rules:
 
     def _decide(self, term: Term, size: Size) -> Kind:
         """Returns the kind of a term that no trial has classified."""
-        if self.compiled and term.name.startswith("Compiled"):
-            return self.compiled
+        if self._compiled and term.name.startswith("Compiled"):
+            return self._compiled
+        if self.unstated and isinstance(term.node, BackwardCFunction) and takes_output(term.node):
+            return Kind.UNCLEAR
         if self.exact and compares_all_pairs([term.node], size.samples):
             return Kind.COUPLED
         if self.reduction == "sum" and term.kind is not Kind.COUPLED:
@@ -298,8 +316,13 @@ def _coupled(name: str) -> PlanError:
     return not_equal(f"a term of the loss ({name}) is neither a mean nor a sum over samples. {reason}")
 
 
-def _unclear(name: str) -> PlanError:
-    if _WEIGHTED.match(name):
+def _unclear(name: str, opaque: bool = False) -> PlanError:
+    if opaque:
+        reason = (
+            'a compiled or custom function computes it. Pass `reduction="mean"` or `reduction="sum"` to run.shard. For a '
+            "mean over a mask, pass its count instead, as in `weight=lambda batch: (batch[1] != 0).sum()`"
+        )
+    elif _WEIGHTED.match(name):
         reason = (
             "its weights may have been divided by their sum on this rank. If so, pass that sum to run.shard, as in "
             '`weight=lambda batch: batch["mask"].sum()`. If not, pass `reduction="sum"`'
@@ -319,31 +342,28 @@ class _Observed(NamedTuple):
     kind: Kind
     divided_by: float | None
     factor: float
-    sample_shape: tuple[int, ...] | None
     as_sum: Kind | None
     divisor: float
     share: float | None
     recounted: bool
     numbers: float
     samples: int
+    labels: float
 
 
 def _observe(alike: Sequence[Term], size: Size) -> _Observed:
     term = alike[-1]
-    plain = term.kind is Kind.MEAN and not term.name.startswith(("NllLoss", "Div", "Sum"))
-    shape = inputs_of(term.node)[0] if plain else ()
-    of_sample = tuple(shape[1:]) if size.samples > 1 and shape[:1] == (size.samples,) else None
     return _Observed(
         term.kind,
         term.count,
         term.factor,
-        of_sample,
         as_sum(alike, size),
         term.divisor,
         mask_share(term),
         term.recounted,
         term.numbers,
         size.samples,
+        size.labels,
     )
 
 

@@ -44,6 +44,7 @@ from .seed import Seed
 from .shard import Sharder
 from .step import Context, Part, Worker, current_autocast
 from .tree import count_samples, map_tensors
+from .variables import callers
 from .watch import GradientCheck, Parameters, names_of
 from .weighting import Weighting, Weights, no_single_weight
 from .world import agree, expert_mesh, join, make_mesh
@@ -109,6 +110,7 @@ class Run:
         # The modules of all models, before and after sharding, and the script's other state by its checkpoint name.
         self._sharded = WeakSet[nn.Module]()
         self._found: dict[str, Any] = {}
+        self._package = next(callers()).f_globals.get("__package__")
         self._outside = OutsideParameters()
         self._rank, self._group = self.mesh["dp"].get_local_rank(), self.mesh["dp"].get_group()
         self._seed = Seed(plan.seed)
@@ -289,13 +291,19 @@ class Run:
         cursor = Cursor() if evaluation else self._cursor(dataset, checkpoints, loader.get("shuffle"))
         checkpointer = None if outer else cursor.resume(data, checkpoints, every, state, not self._steps_in_backward)
         end, before = cursor.end_epoch(epochs, checkpoints is not None), self._updates
+        if checkpoints is not None and (data.epoch, data.position) <= (end, 0):
+            self._found["counters"].restore(self.device)
         self._weighting.collate = _collated(dataset, loader.get("collate_fn"))
+        first_step = cursor.steps
         seed = cursor.seed if checkpointer else self.plan.seed
         try:
             for first, loaded in self._global_batches(data, end, len(place)):
                 before = self._updates
                 for each in () if evaluation else models:
                     each.stepped = False
+                if not evaluation and data.epoch == end - 1 and data._is_at_end():
+                    for model in self._trained:
+                        model.checks.before_last_batch(cursor.steps - first_step + 1)
                 for part, batch in self._parts(data, first, loaded, place, reproducible):
                     self._loop, self.steps, self._part, self._given = this, cursor.steps, replace(part, seed=seed), True
                     self._weighting.begin(batch, len(part.samples), part.weight)
@@ -444,12 +452,14 @@ class Run:
     def _unnamed_state(self, also: Mapping[str, Any] | None, loading: Sequence[Any]) -> dict[str, Any]:
         """Returns the state that the script need not name, by its names in a checkpoint."""
         from .averages import Averages
+        from .counters import Counters
         from .resume import FoundState, Generators, PendingGradients, RateHistory
 
         found = FoundState([trained.optimizer for trained in self._trained], also or {})
         self._rates += [RateHistory(trained.optimizer) for trained in self._trained[len(self._rates) :]]
         self._found.setdefault("averages", Averages())
         self._find_averages(also)
+        self._found["counters"] = self._found.get("counters") or Counters(self._package)
         self._found.setdefault("generators", Generators()).find(loading)
         state: dict[str, Any] = {"found": found, **self._found}
         for number, (trained, rates) in enumerate(zip(self._trained, self._rates, strict=True), 1):
@@ -473,7 +483,7 @@ class Run:
         self._given = False
         microbatches, weights = self._microbatches(batch)
         pieces = [size.samples for size in weights.sizes]
-        trained.checks.before_step(batch, sum(pieces), pieces, partial(trained.passes.loss, autocast))
+        trained.checks.before_step(batch, pieces, partial(trained.passes.loss, autocast), self._pipeline)
         trained.gradients.begin()
         totals = trained.passes.train(microbatches, weights, autocast)
         trained.gradients.scale(totals.correction)

@@ -109,6 +109,8 @@ def _explained(model: nn.Module, setting: str, forward: Any, /, *args: Any, **kw
             and frames[-1].f_globals["__name__"] == "torch.distributed.tensor._dispatch"
         ):
             text = "it changes an ordinary tensor in place with a sharded one; write `a = a + b` instead of `a += b`"
+        elif text == "aten.nonzero.default":
+            text = "it selects with a boolean mask, so the result's shape is unknown; multiply by the mask instead"
         elif not any(word in str(error).lower() for word in ("shard", "dtensor", "view size")):
             raise
         names = {id(module): name for name, module in model.named_modules()}

@@ -2,6 +2,7 @@
 
 import math
 import re
+from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -33,6 +34,7 @@ _REDUCTIONS = re.compile("Sum|Nansum|Mean|Dot|Bmm|.*Loss|BinaryCrossEntropy")
 _NONLINEAR = re.compile(
     "(Pow|Sqrt|Rsqrt|Log|Log1P|Log2|Log10|Exp|Clamp.*|Abs|Relu|Tanh|Sigmoid|Softplus|Reciprocal|Maximum|Minimum)Back"
 )
+_ELEMENTWISE = re.compile("(Add|Sub|Rsub|Neg|Mul|Div|Dot|ToCopy)Back")
 _ORDER_STATISTICS = re.compile("(Max|Min|Amax|Amin|Median)Back")
 _STATISTICS = re.compile("(Std|Var|Logsumexp|Prod|Norm|LinalgVectorNorm)Back")
 
@@ -88,6 +90,19 @@ class Term:
     """The product of the other numbers that it was divided by, which `factor` includes."""
     recounted: bool = False
     """Whether `count` includes a divisor, as in `(loss * mask).mean() / mask.mean()`."""
+    width: int = 0
+    """For a mean over all elements of all samples, how many each sample has. They include its padding."""
+    head: int | None = None
+    """The number of the nearest parameter. It tells the terms of different tasks apart."""
+    selected: bool = False
+    """Whether it takes only selected rows. A script leaves it out if there are none, because their mean is NaN."""
+    ambiguous: bool = False
+    """Whether the script has left out another term with the same `identity`, so that this one may be either."""
+
+    @property
+    def identity(self) -> tuple[str, int | None]:
+        """What distinguishes it in every part of a batch. The other operations can depend on the part's shape."""
+        return self.name.partition(" of ")[0], self.head
 
     @cached_property
     def name(self) -> str:
@@ -159,14 +174,14 @@ def _terms_at(node: Any, size: Size, below: Callable[[Any], list[Term]]) -> list
     if hasattr(node, "variable"):
         # Any other leaf is a loss from an earlier pipeline stage.
         return [Term(node, Kind.CONSTANT if isinstance(node.variable, nn.Parameter) else Kind.LABELS)]
-    if any(shape.numel() != 1 or (shape and _REDUCTIONS.match(name)) for shape in shapes):
+    reduces = any(shape.numel() != 1 or (shape and _REDUCTIONS.match(name)) for shape in shapes)
+    if reduces and not _has_stacked_terms(node, size):
         source = source_of(node)
-        stacked = source is not None and source.name().startswith(("StackBack", "CatBack"))
-        if stacked and name.startswith(("Sum", "Mean")) and all(each.numel() == 1 for each in inputs_of(source)):
+        if name.startswith(("Sum", "Mean")) and (_stacks_scalars(source) or _has_stacked_terms(source, size)):
             terms = below(source)
             return _averaged(node, terms, shapes[0].numel(), size) if name.startswith("Mean") else terms
         return [Term(node, Kind.CONSTANT) if is_regulariser(node) else _reduction(node, shapes[0], size)]
-    if not name.startswith(("MulBack", "DivBack")) and not _NONLINEAR.match(name):
+    if not name.startswith(("MulBack", "DivBack", "DotBack")) and not _NONLINEAR.match(name):
         return None
     sides = [below(source) for source, _ in node.next_functions]
     terms = [term for side in sides for term in side]
@@ -180,6 +195,8 @@ def _terms_at(node: Any, size: Size, below: Callable[[Any], list[Term]]) -> list
     sums = [term for term in terms if term.kind in (Kind.SUM, Kind.UNCLEAR)]
     if (operand := constant_operand(node)) is None:
         return [Term(node, Kind.LABELS)] if sums else terms
+    if isinstance(operand, torch.Tensor) and operand.numel() > 1:
+        return [Term(node, Kind.UNCLEAR)] if sums else [_multiplied(x, None, _checksum(operand), size) for x in terms]
     if sums:
         summed = next((each for each in chain(sums[0].node) if _REDUCTIONS.match(each.name())), node)
         scaled = _scaled_sum(node, operand, inputs_of(summed)[0], size)
@@ -196,6 +213,28 @@ def _terms_at(node: Any, size: Size, below: Callable[[Any], list[Term]]) -> list
         if not value:
             _without_nan(node)
     return _averaged(node, terms, value, size)
+
+
+def _stacks_scalars(node: Any) -> bool:
+    return node.name().startswith(("StackBack", "CatBack")) and all(each.numel() == 1 for each in inputs_of(node))
+
+
+def _has_stacked_terms(node: Any, size: Size) -> bool:
+    """Returns whether a node weighs a vector of terms, as in `weights * torch.stack(losses)`, and not one of samples."""
+    while _ELEMENTWISE.match(node.name()) and all(len(shape) <= 1 for shape in inputs_of(node)):
+        varying = [source for source, _ in node.next_functions if source and not is_regulariser(source)]
+        if len(varying) != 1:
+            return False
+        (node,) = varying
+    if not _stacks_scalars(node):
+        return False
+    terms = find_terms(node, size, {})
+    return not any(row_of(term.node, size.samples) for term in terms) and not _one_for_each_sample(terms, size)
+
+
+def _checksum(factors: torch.Tensor) -> float:
+    """The ranks compare this number, to find out whether the factors are constants."""
+    return number((factors.flatten() * torch.linspace(1, 2, factors.numel(), device=factors.device)).sum())
 
 
 def _multiplied(term: Term, operand: Any, value: float, size: Size) -> Term:
@@ -224,7 +263,11 @@ def _reduction(node: Any, shape: torch.Size, size: Size) -> Term:
     if columns := _of_columns(node, size):
         return columns
     if mean:
-        return Term(node, Kind.MEAN, shape.numel())
+        # The divisor may be a statistic, as in `(loss / loss.detach().mean()).mean()`, whose value is always 1.
+        divisor = constant_operand(source) if name.startswith("Mean") and source.name().startswith("DivBack") else None
+        is_scalar = isinstance(divisor, torch.Tensor) and not divisor.ndim
+        width = shape[1:].numel() if of_samples else 0
+        return Term(node, Kind.MEAN, shape.numel(), divisor=number(divisor) if is_scalar else 1.0, width=width)
     if total and source.name().startswith(("DivBack", "MulBack")) and (operand := constant_operand(source)) is not None:
         if not isinstance(operand, torch.Tensor) or operand.numel() == 1:
             scaled = _scaled_sum(source, operand, shape, size) if source.name().startswith("Div") else None
@@ -265,9 +308,7 @@ def _scaled_means(root: Any, count: int, factors: list[tuple[Any, Any]], size: S
     numbers = [abs(each) for _, each in factors if not isinstance(each, torch.Tensor)]
     if size.samples > 1 and any(math.isclose(each, size.samples**power) for each in numbers for power in (1, -1)):
         return Term(root, Kind.UNCLEAR)
-    tensors = [each.flatten() for _, each in factors if isinstance(each, torch.Tensor)]
-    # The ranks compare this number, to find out whether the factors are constants.
-    checksum = math.prod(number((each * torch.linspace(1, 2, len(each), device=each.device)).sum()) for each in tensors)
+    checksum = math.prod(_checksum(each) for _, each in factors if isinstance(each, torch.Tensor))
     return Term(root, Kind.MEAN, count, divisor=checksum * math.prod(sorted(numbers)))
 
 
@@ -301,7 +342,9 @@ def as_sum(alike: Sequence[Term], size: Size) -> Kind | None:
         unclear = size.samples in rows[1:] or any(each.divisor != 1 for each in alike)
         return Kind.UNCLEAR if unclear else Kind.SUM
     # A loop may also call the model for each sample.
-    singles = len(alike) == size.samples > 2 and all(each.count == 1 and not each.power for each in alike)
+    singles = len(alike) == size.samples > 2 and all(
+        (each.count or 0) % size.samples and not each.power for each in alike
+    )
     return Kind.UNCLEAR if singles or any(each.power > 0 for each in alike) else None
 
 
@@ -364,13 +407,18 @@ def _scaled_sum(node: Any, operand: Any, shape: torch.Size, size: Size) -> Term 
     return Term(node, Kind.SUM if count % 1 or count < size.samples else Kind.UNCLEAR, count)
 
 
+def _one_for_each_sample(terms: list[Term], size: Size) -> bool:
+    """Returns whether a Python loop has computed the terms, each from one sample."""
+    if terms and all(row_of(term.node, size.samples) for term in terms):
+        return True
+    # The loop may call the model for each sample, but it may also run over as many time steps as there are samples.
+    numbers = Counter(term.name for term in terms)
+    return size.samples > 2 and set(numbers.values()) == {size.samples} and not re.search("Select|Unbind", str(numbers))
+
+
 def _averaged(node: Any, terms: list[Term], divisor: float, size: Size) -> list[Term]:
     """Recognises a loss that a Python loop computes for each sample, and then averages."""
-    alike = len(terms) == divisor == size.samples and len({term.name for term in terms}) == 1
-    # The loop may also run over as many time steps as there are samples.
-    if alike and (
-        row_of(terms[0].node, size.samples) if re.search("Select|Unbind", terms[0].name) else size.samples > 2
-    ):
+    if divisor == size.samples and _one_for_each_sample(terms, size):
         return [Term(node, Kind.SAMPLES)]
     terms = [
         replace(term, factor=term.factor / (divisor or 1), numbers=term.numbers / (divisor or 1)) for term in terms

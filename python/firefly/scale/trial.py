@@ -1,14 +1,21 @@
-"""The trial before the first step: forward passes that show whether a few samples give what their two halves give."""
+"""The trial: forward passes that show whether a few samples give what their two halves give.
+
+The first round shows how each term of the loss adds up. In the second, each half consists of copies of one sample, so
+that no statistic of a half can equal that of the whole by chance. Later trials repeat only the second round.
+"""
 
 import math
 import pickle
 import random
 import warnings
+import zlib
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
-from typing import Any
+from itertools import permutations
+from typing import Any, NamedTuple
 
 import numpy
 import torch
@@ -16,14 +23,15 @@ import torch.distributed as dist
 from torch import nn
 
 from .batch_norm import BatchNorms, microbatch_error
-from .graph import number
-from .microbatches import split_batch
+from .graph import number, row_of
+from .microbatches import select_rows, split_batch
 from .mixing import replaced_halves
 from .plan import Plan, PlanError
 from .replicas import persistent_buffers
-from .rules import not_equal
+from .rules import SAME_NOISE, not_equal
 from .terms import Kind, Scalars, Size, find_terms
 from .tree import Flat, count_samples, local, map_tensors, tensors, total_bytes
+from .variables import GENERATORS, find_paths
 from .weighting import Weighting
 from .world import gather, restored_generators
 
@@ -33,11 +41,27 @@ __all__ = ["Forward", "SavedBuffers", "Trial", "disable_randomness", "without_ac
 _MIN_SAMPLES, _MAX_SAMPLES = 5, 8
 # The samples come from one rank. If they have no labels, those of the next are tried, up to so many.
 _MAX_SOURCES = 3
+_MAX_TERMS = 64
 _RANDOM_SETTINGS = ("dropout", "drop_prob", "drop_rate", "layerdrop", "jitter_noise")
-_NOISE = {"rand", "rand_like", "randn", "randn_like", "normal", "normal_", "uniform_"}
+_NOISE = {"rand", "rand_like", "randn", "randn_like", "normal", "normal_", "uniform_", "randint", "randint_like"}
 
 Forward = Callable[[Any, Callable[[], Any]], Any]
 """Runs the model on a batch, inside a context from the given factory. Returns None on stages without the output."""
+Pieces = list[tuple[Any, int]]
+"""A few samples and their two halves, each with its number of samples."""
+
+
+class _Value(NamedTuple):
+    """A term in one pass. The `Term` itself would keep the activations of that pass."""
+
+    name: str
+    identity: tuple[str, int | None]
+    kind: Kind
+    selected: bool
+    divided_by: float | None
+    value: float
+    divisor: float
+    """It should be a constant."""
 
 
 @dataclass
@@ -46,11 +70,25 @@ class _Result:
 
     size: Size
     losses: list[float] = field(default_factory=list)
-    terms: list[tuple[str, Kind, float | None, float, float]] = field(default_factory=list)
-    """The name, the kind that the graph suggests, the count, the value, and a divisor that should be a constant."""
+    terms: list[_Value] = field(default_factory=list)
+    """Those that depend on the samples."""
     outputs: list[torch.Tensor] = field(default_factory=list)
     changes: dict[str, torch.Tensor] = field(default_factory=dict)
     """What the pass added to buffers."""
+    draws: list[float] = field(default_factory=list)
+    """What the generators give next. That differs between passes that use random numbers for each sample."""
+    states: list[int] = field(default_factory=list)
+    """A checksum of each of the script's own generators, even if the pass has replaced its numbers."""
+
+
+class _Verdict(NamedTuple):
+    """What the passes over a few samples and their halves have shown."""
+
+    conclusive: bool
+    kinds: dict[str, Kind]
+    overall: Kind | None = None
+    """The kind of the whole loss."""
+    problem: str | None = None
 
 
 class _Repeatable(Scalars):
@@ -58,19 +96,30 @@ class _Repeatable(Scalars):
 
     narrow = False
 
+    def __init__(self, noise: float) -> None:
+        super().__init__()
+        self._noise = noise
+        self.replaced: set[Any] = set()
+        """The generators whose numbers have been replaced."""
+
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = getattr(function, "__name__", "")
         if "dropout" in name and args:
             return args[0]
         if kwargs and "dropout_p" in kwargs:
             kwargs = {**kwargs, "dropout_p": 0.0}
-        result = super().__torch_function__(function, types, args, kwargs)
+        if replaces := name in _NOISE or name == "randperm":
+            self.replaced.add((kwargs or {}).get("generator"))
+        with restored_generators() if replaces else nullcontext():
+            result = super().__torch_function__(function, types, args, kwargs)
         if isinstance(result, torch.Tensor):
             self.narrow |= result.is_floating_point() and result.itemsize < 4
-            if name in _NOISE:
-                result.detach().fill_(0.625)
-            elif name in ("randint", "randint_like"):
+            if name == "randperm":
+                result.copy_(torch.arange(len(result) - 1, -1, -1))
+            elif name.startswith("randint"):
                 result.fill_(next(each for each in (*reversed(args), 1) if isinstance(each, int)) - 1)
+            elif name in _NOISE:
+                result.detach().fill_(self._noise)
         return result
 
     @staticmethod
@@ -94,77 +143,118 @@ class Trial:
     ) -> None:
         self._parts, self._plan, self._group, self._device, self._weighting = parts, plan, group, device, weighting
         self.batch_norms = BatchNorms(parts, plan, group)
-        self.done = False
         self._narrow = plan.precision != "auto"
+        self._runs = 0
+        self._time_first = False
+        self._generators: list[Any] = []
 
-    def run(self, batch: Any, samples: int, limit: int, forward: Forward, size: Callable[[Any, int], Size]) -> None:
+    def run(
+        self, batch: Any, samples: int, limit: int, forward: Forward, size: Callable[[Any, int], Size], moved: bool
+    ) -> None:
         """Runs the trial. This is a collective.
 
         limit  the number of samples whose activations fit into memory
+        moved  whether the samples may be the second dimension
         """
-        self.done = True
-        if any(gather(self._collator_mixes(min(samples, _MAX_SAMPLES)), self._group)):
+        is_first, self._runs, rules = not self._runs, self._runs + 1, self._weighting.rules
+        self._generators = [each for _, each in find_paths(lambda each: type(each) in GENERATORS, ())]
+        if is_first and any(gather(self._collator_mixes(min(samples, _MAX_SAMPLES)), self._group)):
             raise not_equal("the collator computes one sample from others, as mixup or a normalisation does")
-        for source in range(min(self._plan.dp, _MAX_SOURCES)):
-            message = [self._pieces(batch, samples, limit) if self._group.rank() == source else None]
-            dist.broadcast_object_list(message, group=self._group, group_src=source)
-            if message[0] is None:
-                return
-            pieces = [
-                (map_tensors(lambda each: each.to(self._device), piece), n) for piece, n in pickle.loads(message[0])
-            ]
-            skipped = self.batch_norms.skipped = list[str]()
-            try:
-                # The last pass repeats the first, which shows whether random numbers remain.
-                results = [self._pass(forward, *each, size, limit) for each in (*pieces, pieces[0])]
-                found = self._judge(results, pieces[0][0])
-            except Exception as error:
-                # A model need not accept other batch sizes. Other stages of a pipeline would wait, however.
-                if isinstance(error, PlanError) or self._plan.pp > 1:
-                    raise
-                found = True, {}, None, None
-            finally:
-                self.batch_norms.skipped = None
-            everyone = gather((skipped, found))
-            names = [name for theirs, _ in everyone for name in theirs]
-            if names and self.batch_norms.microbatched and not self._plan.reproducible:
-                raise microbatch_error(names[0])
-            for _, (_, kinds, whole, problem) in everyone:
-                if problem:
-                    raise not_equal(problem)
-                self._weighting.rules.kinds |= kinds
-                self._weighting.rules.compiled = whole or self._weighting.rules.compiled
-            if all(conclusive for _, (conclusive, *_) in everyone):
-                return
+        for copies in (False, True) if is_first else (True,):
+            for source in range(min(self._plan.dp, _MAX_SOURCES)):
+                message = [self._attempts(batch, samples, limit, copies, moved) if self._group.rank() == source else []]
+                dist.broadcast_object_list(message, group=self._group, group_src=source)
+                everyone: list[_Verdict] = []
+                for attempt in message[0]:
+                    # A generator that was not found looks like a problem, which only the last attempt must rule out.
+                    repeat = not copies or attempt is message[0][-1]
+                    everyone = self._verdicts(pickle.loads(attempt), forward, size, limit, not copies, repeat)
+                    if not any(each.problem or Kind.COUPLED in each.kinds.values() for each in everyone):
+                        break
+                for _, kinds, overall, problem in everyone:
+                    if problem:
+                        raise not_equal(problem)
+                    rules.kinds |= {name: kind for name, kind in kinds.items() if not copies or kind is Kind.COUPLED}
+                    if overall is Kind.COUPLED or (overall and not copies):
+                        rules.classify_compiled(overall)
+                if all(each.conclusive for each in everyone):
+                    break
 
-    def _pieces(self, batch: Any, samples: int, limit: int) -> bytes | None:
-        """Returns a few samples and their two halves, each with its size. None means that the batch cannot be split."""
+    def _verdicts(
+        self,
+        splits: list[Pieces],
+        forward: Forward,
+        size: Callable[[Any, int], Size],
+        limit: int,
+        classifies: bool,
+        repeat: bool,
+    ) -> list[_Verdict]:
+        """Returns what the ranks have found. `repeat` computes the whole twice, to see whether random numbers remain."""
+        skipped = self.batch_norms.skipped = list[str]()
+        verdicts, noise = [], set[int]()
+        try:
+            for pieces in map_tensors(lambda each: each.to(self._device), splits):
+                results = [self._pass(forward, x, size(x, n), limit, classifies) for x, n in pieces + pieces[:repeat]]
+                verdicts.append(self._judge(results[:3], results[-1 if repeat else 0], pieces[0][0]))
+                states = zip(_checksums(self._generators), results[0].states, results[1].states, strict=True)
+                noise |= {before for before, whole, half in states if whole != half}
+        except Exception as error:
+            # A model need not accept other batch sizes. Other stages of a pipeline would wait, however.
+            if isinstance(error, PlanError) or self._plan.pp > 1:
+                raise
+        finally:
+            self.batch_norms.skipped = None
+        if self._plan.dp > 1 and classifies and any(gather(bool(set.intersection(*gather(noise, self._group))))):
+            raise not_equal(SAME_NOISE)
+        everyone = gather((skipped, verdicts))
+        names = [name for theirs, _ in everyone for name in theirs]
+        if names and self.batch_norms.microbatched and not self._plan.reproducible:
+            raise microbatch_error(names[0])
+        return [verdict for _, theirs in everyone for verdict in theirs]
+
+    def _attempts(self, batch: Any, samples: int, limit: int, copies: bool, moved: bool) -> list[bytes]:
+        """Returns several ways to take a few samples and their halves. A problem counts only if all of them show it.
+
+        One alone could mislead, because rounding may send a token to another expert."""
+        shape = next((each.shape for each in tensors(batch) if each.ndim), torch.Size())
+        second = samples > 1 and shape[1:2] == (samples,)
+        self._time_first |= second and shape[0] % samples > 0
+        if second and shape[0] == samples:
+            dims = [0, 1] if moved or self._time_first else [0]
+        else:
+            dims = [int(second and moved)]
+        attempts = []
+        for dim in dims:
+            swapped = [bool(dim) and each.shape[1:2] == (samples,) for each in tensors(batch)]
+            for sample in [(self._runs + at) % samples for at in range(2)] if copies else [None]:
+                with suppress(PlanError, pickle.PicklingError, TypeError, AttributeError):
+                    if splits := self._splits(_transposed(batch, swapped), samples, limit, sample):
+                        restored = [[(_transposed(piece, swapped), n) for piece, n in each] for each in splits]
+                        attempts.append(pickle.dumps(map_tensors(_on_host, restored)))
+        return attempts
+
+    def _splits(self, batch: Any, samples: int, limit: int, copied: int | None) -> list[Pieces]:
+        """Returns nothing if the batch cannot be split.
+
+        copied  the sample whose copies are to be one half. It is each half in turn, because the larger has the median
+        """
         # A pipeline remembers the results of each shape, which may have been computed without gradients.
         number = min(samples, max(limit, _MIN_SAMPLES if self._plan.pp == 1 else 2), _MAX_SAMPLES)
         # Unequal halves reveal wrong counts, but some models cannot take a single sample.
         first = max((number - 1) // 2, min(number // 2, 2))
-        with suppress(PlanError, pickle.PicklingError, TypeError, AttributeError):
-            if samples == 1 and all(len(each) == 1 for each in tensors(batch) if each.ndim):
-                pieces = [
-                    (map_tensors(lambda each: torch.cat([each] * 2) if each.ndim else each, batch), 2),
-                    *[(batch, 1)] * 2,
-                ]
-            elif samples > 1 and count_samples(batch) in (1, samples):
-                whole = split_batch(batch, [range(number), range(number, samples)])[0] if number < samples else batch
-                halves = split_batch(whole, [range(first), range(first, number)])
-                pieces = list(
-                    zip(
-                        self._padded(batch, number, first) or [whole, *halves],
-                        (number, first, number - first),
-                        strict=True,
-                    )
-                )
-            else:
-                return None
-            return pickle.dumps(
-                [(map_tensors(lambda each: each.detach().to("cpu", copy=True), piece), n) for piece, n in pieces]
-            )
-        return None
+        if samples == 1 and all(len(each) == 1 for each in tensors(batch) if each.ndim):
+            doubled = map_tensors(lambda each: torch.cat([each] * 2) if each.ndim else each, batch)
+            return [[(doubled, 2), (batch, 1), (batch, 1)]]
+        if samples == 1 or count_samples(batch) not in (1, samples):
+            return []
+        if copied is not None and count_samples(batch) == samples:
+            orders = permutations([copied, _least_alike(batch, copied)])
+            wholes = [select_rows(batch, [one] * first + [other] * (number - first), samples) for one, other in orders]
+        else:
+            wholes = [split_batch(batch, [range(number), range(number, samples)])[0] if number < samples else batch]
+        padded = self._padded(batch, number, first) if copied is None else None
+        splits = (padded or [whole, *split_batch(whole, [range(first), range(first, number)])] for whole in wholes)
+        return [list(zip(each, (number, first, number - first), strict=True)) for each in splits]
 
     def _collator(self) -> Any:
         """Returns `Weighting.collate` if the collator sees only a part of the batch."""
@@ -210,26 +300,28 @@ class Trial:
             return None
         return [map_tensors(lambda tensor, new=piece: new[places[id(tensor)]], batch) for piece in pieces]  # type: ignore[misc]
 
-    def _pass(
-        self, forward: Forward, piece: Any, samples: int, size: Callable[[Any, int], Size], limit: int
-    ) -> _Result:
-        mode, result = _Repeatable(), _Result(size(piece, samples))
+    def _pass(self, forward: Forward, piece: Any, size: Size, limit: int, classifies: bool) -> _Result:
+        # Each trial takes other branches in a model that mixes samples only with some probability.
+        mode, result = _Repeatable(0.1 + (0.525 + 0.3 * (self._runs - 1)) % 0.8), _Result(size)
 
         @contextmanager
         def context() -> Iterator[None]:
-            with torch.enable_grad(), without_activations() if samples > limit else nullcontext(), mode:
+            with torch.enable_grad(), without_activations() if size.samples > limit else nullcontext(), mode:
                 yield
 
-        with _preserved(self._parts, self._device) as before, self._weighting.suspended(mode):
-            # Each pass must draw other numbers from the generators that the mode does not control.
-            torch.default_generator.manual_seed(seed := random.SystemRandom().getrandbits(32))
-            random.seed(seed)
-            numpy.random.seed(seed)
+        with _preserved(self._parts, self._device, self._generators) as before, self._weighting.suspended(mode):
+            torch.default_generator.manual_seed(self._runs)
+            random.seed(self._runs)
+            numpy.random.seed(self._runs)
             for part in self._parts:
                 disable_randomness(part)
             with warnings.catch_warnings(), torch.compiler.set_stance("force_eager"):
                 warnings.simplefilter("ignore")
                 output = forward(map_tensors(torch.clone, piece), context)
+            drawn = (float(torch.rand((), device=each)) for each in ("cpu", self._device))
+            result.states = _checksums(self._generators)
+            used = (x for each, x in zip(self._generators, result.states, strict=True) if each not in mode.replaced)
+            result.draws = [random.random(), numpy.random.random(), *drawn, *used]
             for name, buffer in persistent_buffers(self._parts):
                 now, old = local(buffer), before.get(name)
                 if old is not None and old.shape == now.shape and not now.is_complex() and not torch.equal(now, old):
@@ -242,59 +334,72 @@ class Trial:
             mode.record(tensor)
             result.losses.append(number(tensor))
             terms = find_terms(tensor.grad_fn, result.size, {}, mode.values)
-            self._weighting.rules.note_trial(terms, result.size)
-            for term in terms:
+            if classifies:
+                self._weighting.rules.note_trial(terms, result.size)
+            for term in self._weighting.rules.with_heads(terms):
                 if term.kind is not Kind.CONSTANT:
-                    value = term.factor * number(mode.values[term.owner])
+                    value, divisor = (
+                        term.factor * number(mode.values[term.owner]),
+                        1 if term.recounted else term.divisor,
+                    )
+                    selected = term.selected and not row_of(term.node, size.samples)
                     result.terms.append(
-                        (term.name, term.kind, term.count, value, 1 if term.recounted else term.divisor)
+                        _Value(term.name, term.identity, term.kind, selected, term.count, value, divisor)
                     )
         return result
 
-    def _judge(self, results: list[_Result], batch: Any) -> tuple[bool, dict[str, Kind], Kind | None, str | None]:
-        """Returns whether the samples had a loss, the kinds of its terms, its own kind, and what couples the samples."""
-        *results, again = results
+    def _judge(self, results: list[_Result], again: _Result, batch: Any) -> _Verdict:
         whole, first, second = results
         tolerance = 3e-2 if self._narrow else 1e-4 if self._device.type == "cpu" else 2e-3
         problem = None if self._plan.reproducible else self._buffer_problem(results, tolerance)
+        repeatable = whole.draws == first.draws == second.draws
+        sizes = [each.size.samples for each in results]
         for one, *halves, repeated in zip(*(each.outputs for each in (*results, again)), strict=False):
-            sizes = [(each.size.samples,) * 2 for each in results]
-            if [tuple(each.shape[:2]) for each in (one, *halves)] == sizes:
+            shapes = [each.shape for each in (one, *halves)]
+            if [each[:2] for each in shapes] == [(n, n) for n in sizes]:
                 problem = "the model's output compares each sample with all others, as for a contrastive loss"
-            by_sample = [each.shape for each in (one, *halves)] == [(n, *one.shape[1:]) for n, _ in sizes]
-            if by_sample and _close(one, repeated, tolerance) and not _close(one, torch.cat(halves), 10 * tolerance):
-                problem = "the model's output for one sample depends on the other samples, or on their padding"
+            for dim in range(2 if repeatable and _close(one, repeated, tolerance) else 0):
+                by_sample = shapes == [(*one.shape[:dim], n, *one.shape[dim + 1 :]) for n in sizes]
+                if by_sample and not _close(one, torch.cat(halves, dim), 10 * tolerance):
+                    problem = "the model's output for one sample depends on the other samples, or on their padding"
         if not whole.losses or not all(each.losses for each in (first, second, again)):
-            return True, {}, None, problem
-        if not math.isclose(whole.losses[0], again.losses[0], rel_tol=tolerance / 10):
-            return not math.isnan(whole.losses[0]), {}, None, problem
+            return _Verdict(True, {}, None, problem)
+        if not repeatable or not math.isclose(whole.losses[0], again.losses[0], rel_tol=tolerance / 10):
+            return _Verdict(not math.isnan(whole.losses[0]), {}, None, problem)
         means: dict[Kind, list[float]] = {
             Kind.LABELS: [each.size.labels for each in (first, second)],
             Kind.SAMPLES: [each.size.samples for each in (first, second)],
         }
         overall = _fit([each.losses[0] for each in results], means, tolerance)
-        if not len(whole.terms) == len(first.terms) == len(second.terms):
-            return True, {name: overall for each in results for name, *_ in each.terms if overall}, overall, problem
+        if (matched := _matched(results)) is None:
+            # Means over the tasks that are present are right as long as every part has them all, which `Rules` checks.
+            if overall in (Kind.SUM, Kind.COUPLED) and all(x.selected and x.kind is Kind.MEAN for x in whole.terms):
+                # With as many tasks as samples, they look like a sum over the samples.
+                is_sum = overall is Kind.SUM and len(whole.terms) >= whole.size.samples
+                overall = Kind.UNCLEAR if is_sum else None
+            names = (term.name for each in results for term in each.terms)
+            return _Verdict(True, dict.fromkeys(names, overall) if overall else {}, overall, problem)
         kinds: dict[str, Kind] = {}
         # A collator may put its own count into the batch, where it is not divided with the samples.
         given = [float(each) for each in Flat(batch) if isinstance(each, int | float) or getattr(each, "ndim", 1) == 0]
-        for terms in zip(*(each.terms for each in results), strict=True):
-            names, suggested, counts, values, divisors = zip(*terms, strict=True)
-            own = {} if None in counts else {Kind.MEAN: list(counts[1:])}
-            kind = Kind.COUPLED if Kind.COUPLED in suggested else _fit(values, own | means, tolerance)
+        for found in matched:
+            terms, values = [each for each in found if each], [each.value if each else 0.0 for each in found]
+            counts: list[Any] = [each.divided_by if each else 0 for each in found]
+            own = {} if None in counts else {Kind.MEAN: counts[1:]}
+            coupled = any(term.kind is Kind.COUPLED for term in terms)
+            kind = Kind.COUPLED if coupled else _fit(values, own | means, tolerance)
             # A term that is divided by its own value is 1 in every piece, so its values fit any mean. A divisor that
             # equals a piece's number of samples is not listed.
-            if kind is Kind.MEAN and not math.isclose(
-                min(others := set(divisors) - {1} or {1}), max(others), rel_tol=tolerance
-            ):
+            divisors = {term.divisor for term in terms} - {1} or {1}
+            if kind is Kind.MEAN and not math.isclose(min(divisors), max(divisors), rel_tol=tolerance):
                 kind = Kind.COUPLED
-            elif kind is Kind.SUM and names[0].startswith("Div") and set(counts) == {1}:
+            elif kind is Kind.SUM and terms[0].name.startswith("Div") and set(counts) == {1}:
                 # These samples cannot show whether the divisor is a count that was clamped to 1.
                 kind = None
             elif kind is Kind.SUM and counts[0] in given:
                 kind = Kind.COUPLED if self.batch_norms.microbatched else Kind.MEAN
-            kinds |= {name: kind for name in names if kind and kinds.get(name) is not Kind.COUPLED}
-        return overall is not None, kinds, overall, problem
+            kinds |= {term.name: kind for term in terms if kind and kinds.get(term.name) is not Kind.COUPLED}
+        return _Verdict(overall is not None, kinds, overall, problem)
 
     def _buffer_problem(self, results: list[_Result], tolerance: float) -> str | None:
         for name in results[0].changes:
@@ -307,6 +412,41 @@ class Trial:
                     "with persistent=False)"
                 )
         return None
+
+
+def _matched(results: Sequence[_Result]) -> list[Sequence[_Value | None]] | None:
+    """Returns each term of the whole with the same term of each half. A half lacks a term that has no samples there."""
+    whole = results[0]
+    if all(len(each.terms) == len(whole.terms) for each in results):
+        return list(zip(*(each.terms for each in results), strict=True))
+    numbers = [Counter(term.identity for term in each.terms) for each in results]
+    # A loop over the samples has a term for each.
+    if len(whole.terms) >= whole.size.samples or any(each.items() - numbers[0].items() for each in numbers):
+        return None
+    matched: list[Sequence[_Value | None]] = []
+    for identity, count in numbers[0].items():
+        alike: Any = ([each for each in result.terms if each.identity == identity] for result in results)
+        matched += zip(*(each or [None] * count for each in alike), strict=True)
+    return matched
+
+
+def _least_alike(batch: Any, sample: int) -> int:
+    """Returns the sample that differs from the given one in most tensors, so that it also has another task or label."""
+    rows = [each.reshape(len(each), -1) for each in tensors(batch) if each.ndim and len(each) > 1 and each.numel()]
+    return int(torch.stack([(each != each[sample]).any(1).cpu() for each in rows]).sum(0).argmax())
+
+
+def _transposed(batch: Any, swapped: list[bool]) -> Any:
+    flags = iter(swapped)
+    return map_tensors(lambda x: x.transpose(0, 1) if next(flags) else x, batch) if any(swapped) else batch
+
+
+def _checksums(generators: Sequence[Any]) -> list[int]:
+    return [zlib.crc32(pickle.dumps(GENERATORS[type(each)][0](each))) for each in generators]
+
+
+def _on_host(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().to("cpu", copy=True).contiguous()
 
 
 def _fit(values: Sequence[float], means: dict[Kind, list[float]], tolerance: float) -> Kind | None:
@@ -359,14 +499,17 @@ def _is_padded_from(whole: torch.Tensor, *halves: torch.Tensor) -> bool:
 
 
 def without_activations() -> Any:
-    """Keeps only the scalars that a backward pass would need."""
+    """Keeps only the scalars and the short vectors, such as the weights of terms, that a backward pass would need."""
 
     def unpack(tensor: torch.Tensor | None) -> torch.Tensor:
         if tensor is None:
             raise RuntimeError("a trial pass of firefly.scale keeps no activations")
         return tensor
 
-    return torch.autograd.graph.saved_tensors_hooks(lambda each: each.detach() if each.numel() == 1 else None, unpack)
+    def pack(tensor: torch.Tensor) -> torch.Tensor | None:
+        return tensor.detach() if tensor.numel() <= (_MAX_TERMS if tensor.ndim == 1 else 1) else None
+
+    return torch.autograd.graph.saved_tensors_hooks(pack, unpack)
 
 
 class SavedBuffers:
@@ -385,7 +528,9 @@ class SavedBuffers:
 
 
 @contextmanager
-def _preserved(parts: Sequence[nn.Module], device: torch.device) -> Iterator[dict[str, torch.Tensor]]:
+def _preserved(
+    parts: Sequence[nn.Module], device: torch.device, own: Sequence[Any] = ()
+) -> Iterator[dict[str, torch.Tensor]]:
     """Restores the random generators, and the modules' buffers and attributes. Yields the persistent buffers' values."""
     modules = [module for part in parts for module in part.modules()]
     holders = [(vars(module), dict(vars(module))) for module in modules]
@@ -393,12 +538,15 @@ def _preserved(parts: Sequence[nn.Module], device: torch.device) -> Iterator[dic
     lists = [(value, list(value)) for value in values if type(value) is list]
     buffers = SavedBuffers(parts)
     generators = random.getstate(), numpy.random.get_state()
+    states = [(each, GENERATORS[type(each)][0](each)) for each in own]
     try:
         with restored_generators(device):
             yield {name: buffers.values[buffer] for name, buffer in persistent_buffers(parts)}
     finally:
         random.setstate(generators[0])
         numpy.random.set_state(generators[1])
+        for each, state in states:
+            GENERATORS[type(each)][1](each, state)
         for holder, held in holders:
             holder.update(held)
         for value, items in lists:

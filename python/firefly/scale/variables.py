@@ -1,20 +1,48 @@
 """The search for objects that the training script holds in its variables, but has not passed to firefly.scale."""
 
 import inspect
+import random
 import sys
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from operator import methodcaller
 from types import FrameType, ModuleType
 from typing import Any
 
+import numpy
+import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from .ddp import inner
 
-__all__ = ["Path", "attributes", "find_objects", "find_paths", "name_of", "unique", "value_at"]
+__all__ = [
+    "GENERATORS",
+    "MAX_DEPTH",
+    "Path",
+    "attributes",
+    "callers",
+    "entered",
+    "find_objects",
+    "find_paths",
+    "items_of",
+    "locals_of",
+    "name_of",
+    "unique",
+    "value_at",
+]
 
 # The search follows this many attributes or items from a variable, and skips larger containers, which hold data.
-_MAX_DEPTH, _MAX_ITEMS = 3, 1000
+MAX_DEPTH, _MAX_ITEMS = 3, 1000
+# The functions that get and set the state of each kind of generator.
+GENERATORS: dict[type, tuple[Callable[[Any], Any], Callable[[Any, Any], Any]]] = {
+    random.Random: (random.Random.getstate, random.Random.setstate),
+    numpy.random.RandomState: (methodcaller("get_state", legacy=False), numpy.random.RandomState.set_state),
+    numpy.random.Generator: (
+        lambda each: each.bit_generator.state,
+        lambda each, state: setattr(each.bit_generator, "state", state),
+    ),
+    torch.Generator: (lambda each: each.get_state().numpy(), lambda each, state: each.set_state(torch.tensor(state))),
+}
 
 Path = tuple[Any, ...]
 """A variable's name, and the attributes or items that lead from it to an object."""
@@ -32,10 +60,10 @@ def find_paths(
 ) -> Iterator[tuple[Path, Any]]:
     """Yields the script's own objects with their paths. It does not look into data, `skipped` or objects of `kinds`."""
 
-    def entered(value: Any) -> Any:
-        return None if issubclass(type(value), kinds) or any(value is each for each in skipped) else _entered(value)
+    def enter(value: Any) -> Any:
+        return None if issubclass(type(value), kinds) or any(value is each for each in skipped) else entered(value)
 
-    return _search(wanted, entered)
+    return _search(wanted, enter)
 
 
 def value_at(path: Path, wanted: Callable[[Any], bool]) -> Any:
@@ -43,7 +71,7 @@ def value_at(path: Path, wanted: Callable[[Any], bool]) -> Any:
     for scope in _scopes():
         value = scope.get(path[0])
         for key in path[1:]:
-            value = _items(_entered(value)).get(key)
+            value = items_of(entered(value)).get(key)
         if wanted(value):
             return value
     return None
@@ -58,11 +86,11 @@ def name_of(path: Path) -> str:
     return "/".join(str(key).replace(".", "/") for key in path if type(key) in (str, int))
 
 
-def _search(wanted: Callable[[Any], bool], entered: Callable[[Any], Any]) -> Iterator[tuple[Path, Any]]:
-    """`entered` returns the object whose attributes the search follows in place of the given one."""
+def _search(wanted: Callable[[Any], bool], enter: Callable[[Any], Any]) -> Iterator[tuple[Path, Any]]:
+    """`enter` returns the object whose attributes the search follows in place of the given one."""
     level: list[tuple[Path, Any]] = [((key,), value) for scope in _scopes() for key, value in scope.items()]
     seen = set()
-    for _ in range(_MAX_DEPTH + 1):
+    for _ in range(MAX_DEPTH + 1):
         values, level = level, []
         for path, value in values:
             if id(value) in seen:
@@ -71,10 +99,10 @@ def _search(wanted: Callable[[Any], bool], entered: Callable[[Any], Any]) -> Ite
             if wanted(value):
                 yield path, value
             else:
-                level += [((*path, key), each) for key, each in _items(entered(value)).items()]
+                level += [((*path, key), each) for key, each in items_of(enter(value)).items()]
 
 
-def _entered(value: Any) -> Any:
+def entered(value: Any) -> Any:
     """Keeps a search out of the data and of the run's own objects, and makes its names the same under every plan."""
     if issubclass(type(value), nn.Module):
         return inner(value)
@@ -82,14 +110,20 @@ def _entered(value: Any) -> Any:
     return None if is_own or {Dataset, DataLoader, Sampler} & set(type(value).__mro__) else value
 
 
-def _scopes() -> Iterator[Mapping[str, Any]]:
+def callers() -> Iterator[FrameType]:
+    """Yields the frames of the calling functions outside firefly.scale, nearest first."""
     frame = inspect.currentframe()
     while frame := frame and frame.f_back:
         if frame.f_globals.get("__package__") != __package__:
-            yield from (_locals_of(frame), frame.f_globals)
+            yield frame
 
 
-def _locals_of(frame: FrameType) -> Mapping[str, Any]:
+def _scopes() -> Iterator[Mapping[str, Any]]:
+    for frame in callers():
+        yield from (locals_of(frame), frame.f_globals)
+
+
+def locals_of(frame: FrameType) -> Mapping[str, Any]:
     """Before Python 3.13, a function keeps the copy that `f_locals` makes, and with it one step's outputs."""
     kept = frame.f_locals
     found = dict(kept)
@@ -100,7 +134,7 @@ def _locals_of(frame: FrameType) -> Mapping[str, Any]:
     return found
 
 
-def _items(value: Any) -> dict[Any, Any]:
+def items_of(value: Any) -> dict[Any, Any]:
     items = value if type(value) in (list, tuple) else attributes(value)
     return {} if len(items) > _MAX_ITEMS else items if isinstance(items, dict) else dict(enumerate(items))
 

@@ -7,12 +7,13 @@ weight fits all terms of the loss, the step is computed again with a weight for 
 
 import math
 import weakref
+import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial, wraps
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -24,7 +25,7 @@ from .labels import count_labels
 from .mixing import Mixing
 from .plan import PlanError
 from .positions import RepeatedWeights
-from .rules import Rules, not_equal
+from .rules import SAME_NOISE, Rules, not_equal
 from .terms import Kind, Scalars, Size, Term
 from .tree import count_samples, in_backward
 from .watch import explained_backward
@@ -35,10 +36,19 @@ __all__ = ["TermWeights", "Totals", "Weighting", "Weights", "loss_in", "no_singl
 # A custom loop's losses are examined until each optimizer has taken a step, but in at most so many backward passes.
 _MAX_EXAMINED = 16
 
-Counts = dict[tuple[str, int], float | None]
-"""The count of each term of a loss that depends on the samples. A sum has none.
 
-A key has the term's name if it covers selected samples, and its place among the terms with that name."""
+class Count(NamedTuple):
+    """The count of a term that depends on the samples, and what identifies the term in other parts of the batch."""
+
+    value: float | None
+    """A sum has none."""
+    identity: tuple[str, int | None] | None
+    """None if every part must have the term."""
+    selected: bool
+    ambiguous: bool
+
+
+Counts = list[Count]
 
 
 @dataclass(frozen=True)
@@ -77,7 +87,7 @@ class Weights:
         """Returns the weight of a microbatch whose loss has these terms."""
         row = _summary(terms, None if self._correct else self.sizes[index].labels, self._statistics is not None)
         self._rows[index], self.pieces[index], self._statistics = row, (_counts(terms), self._statistics), None
-        return self.divisor if None in self.pieces[index][0].values() else row[0] * self.divisor / self._total
+        return self.divisor if _has_sum(terms) else row[0] * self.divisor / self._total
 
     def weigh(self, index: int, loss: torch.Tensor) -> torch.Tensor:
         """Returns the weighted loss of a microbatch, to call `backward()` on."""
@@ -217,7 +227,8 @@ class Weighting:
         if not self.rules.exact or is_dry_run():
             yield
             return
-        mixing = self.mixing = Mixing(batch, samples, self._effects, not self._compared)
+        thorough = self._examines() or self._outputs.wants_marks
+        mixing = self.mixing = Mixing(batch, samples, self._effects, not self._compared, thorough)
         try:
             yield
             if mixing.parts and (problem := mixing.parts.problem(not self.rules.unstated)):
@@ -238,10 +249,7 @@ class Weighting:
             problems += tuple(map(RepeatedWeights().problem, observed))
             problem, self.mixing.noise = next(filter(None, problems), None), None
             if not problem and len(noise) > 1 and set.intersection(*noise):
-                problem = (
-                    "all ranks give their samples the same noise or weights. Draw noise from torch's global generator, "
-                    "or add the rank to the seed of your own"
-                )
+                problem = SAME_NOISE
         if problem:
             raise not_equal(problem)
 
@@ -299,14 +307,16 @@ class Weighting:
     @torch.compiler.disable
     def after_forward(self, module: Any, args: Any, kwargs: Any, output: Any) -> Any:
         """A forward hook that prepares the backward pass of a custom loop."""
-        if self.automatic and self.mixing:
-            if self.mixing.parts:
-                self.mixing.parts.leave_model()
-            self.mixing.resume()
-        if not self.automatic or not torch.is_grad_enabled():
+        if not self.automatic:
             return None
-        self._arguments = args, kwargs
-        return self._outputs.mark((args, kwargs), output) if self._examines() or self._outputs.wants_marks else None
+        if torch.is_grad_enabled():
+            self._arguments = args, kwargs
+            if self._examines() or self._outputs.wants_marks:
+                output = self._outputs.mark((args, kwargs), output)
+        if self.mixing:
+            # Compiled code rounds differently, so a reproducible run must use it in every step.
+            self.mixing.leave_model(output, eager=self._examines() and self.rules.unstated and not self.microbatch)
+        return output
 
     def _examines(self) -> bool:
         return self.examined < _MAX_EXAMINED and not is_dry_run()
@@ -351,11 +361,9 @@ class Weighting:
         if watched := self._accumulation if self.rules.unstated and self.batch and not self.microbatch else None:
             varying = [term for term in terms if term.kind is not Kind.CONSTANT]
             watched.before_backward(varying, size, self._arguments)
-        weighted = self._weigh(terms)
+        weighted = self._weigh(terms, losses)
         self.weight = next((weight for _, weight in weighted), 0.0)
         with ExitStack() as hooks:
-            if examines and self.rules.exact and not self.stated:
-                hooks.enter_context(self.rules.counting_masked(terms, size, self._group))
             for node, weight in _by_node(weighted).items():
                 if weight != 1:
                     hooks.enter_context(node.register_prehook(partial(_scale, weight)))
@@ -365,17 +373,20 @@ class Weighting:
         if mixing:
             mixing.resume()
 
-    def _weigh(self, terms: list[Term]) -> list[tuple[Term, float]]:
+    def _weigh(self, terms: list[Term], losses: Sequence[torch.Tensor]) -> list[tuple[Term, float]]:
         varying = [term for term in terms if term.kind is not Kind.CONSTANT]
         if self.microbatch is not None:
             weights, index = self.microbatch
-            # Each microbatch counts once in the average, which is right for the constants beside a sum.
-            terms = varying if None in _counts(terms).values() else terms
             # A negative index is a repeated microbatch, whose gradients are discarded.
-            weight = weights.weight(index, terms) if index >= 0 else 1.0
-            return [(term, weight) for term in terms]
+            weight = weights.weight(index, varying if _has_sum(terms) else terms) if index >= 0 else 1.0
+            # Each microbatch counts once in the average, which is right for the constants beside a sum.
+            scaled = varying if _has_sum(terms) else [Term(loss.grad_fn, Kind.MEAN) for loss in losses]
+            return [(term, weight) for term in scaled]
         ranks, mine = self._group.size(), _summary(varying)
-        row = self.sum(mine)
+        width = max((term.width for term in varying if term.kind is Kind.MEAN and not term.selected), default=0)
+        *row, parts, widths, squares = self.sum([*mine, bool(width), width, width * width])
+        if self.rules.exact and self.batch and not math.isclose(parts * squares, widths * widths, rel_tol=1e-12):
+            raise not_equal("the loss is a mean that includes padding, and the ranks pad differently")
         if not _one_weight_fits(row):
             return _term_weights(varying, gather(_counts(terms), self._group), ranks)
         return [(term, ranks if term.count is None else mine[0] * ranks / row[0]) for term in varying]
@@ -416,28 +427,38 @@ def no_single_weight(obstacle: str) -> PlanError:
 
 
 def _counts(terms: Sequence[Term]) -> Counts:
-    counts: Counts = {}
-    places = Counter[str]()
-    for term in terms:
-        if term.kind is not Kind.CONSTANT:
-            # The operations before the selection can depend on the shape of a part.
-            name, selected, _ = term.name.partition(" of Index of ")
-            name = name if selected and term.kind is not Kind.LABELS else ""
-            places[name] += 1
-            counts[name, places[name]] = term.count
-    return counts
+    return [
+        Count(term.count, None, False, False)
+        if term.kind is Kind.LABELS
+        else Count(term.count, term.identity, term.selected, term.ambiguous)
+        for term in terms
+        if term.kind is not Kind.CONSTANT
+    ]
+
+
+def _has_sum(terms: Sequence[Term]) -> bool:
+    return any(count.value is None for count in _counts(terms))
+
+
+def _keys(counts: Counts, by_head: bool = False) -> list[tuple[Any, int]]:
+    """Returns a key for each term: its identity if that counts, and its place among the terms with that identity."""
+    names = [count.identity if by_head or count.selected else None for count in counts]
+    return [(name, names[:at].count(name)) for at, name in enumerate(names)]
 
 
 def _summary(terms: Sequence[Term], expected: float | None = None, statistics: bool = False) -> list[float]:
     """Returns a microbatch's count, and numbers whose sums show whether one weight fits all its terms."""
-    counts = _counts(terms).values()
-    means = [count for count in counts if count is not None]
+    counts = _counts(terms)
+    means = [count.value for count in counts if count.value is not None]
     count = max(means, default=0.0) if expected is None or not means else expected
     # Irrational factors keep the deviations of different terms from cancelling.
     factors = [math.sqrt(at + 1) for at in range(len(means))]
     other = math.fsum(mean * factor for mean, factor in zip(means, factors, strict=True)) / (math.fsum(factors) or 1)
+    # Parts with other tasks must differ, even if their counts are equal.
+    other *= 1 + zlib.crc32(repr([each.identity for each in counts if each.selected and each.value]).encode()) / 2**32
     own = sum(term.kind is Kind.MEAN for term in terms) if count else 0
     square = other * other / count if count else math.inf if other else 0.0
+    square = math.inf if any(each.ambiguous for each in counts) else square
     summed, constant = len(means) < len(counts), len(counts) < len(terms)
     return [count, other, square, bool(count), own, own * own, bool(means), summed, constant, statistics]
 
@@ -454,11 +475,21 @@ def _one_weight_fits(row: Sequence[float]) -> bool:
 
 def _term_weights(terms: Sequence[Term], everyone: Sequence[Counts], divisor: int) -> list[tuple[Term, float]]:
     """Returns the weight of each term that depends on the samples. `everyone` has the counts of all microbatches."""
-    numbers = [Counter(name for name, _ in counts) for counts in everyone if counts]
-    # A script leaves out a term over selected samples if there are none, because their mean would be NaN.
-    if any(len({each[name] for each in numbers if not name or name in each}) > 1 for name in set().union(*numbers)):
-        raise no_single_weight("a term that only some parts of the batch have")
-    totals = [math.fsum(counts.get(key) or 0.0 for counts in everyone) for key in _counts(terms)]
+    # The nearest parameter may change with the samples, as with experts. A part with all terms shows that it has not.
+    heads = [set(_keys(counts, by_head=True)) for counts in everyone]
+    by_head = max(map(len, heads)) == len(set().union(*heads))
+    parts = [dict(zip(_keys(counts, by_head), counts, strict=True)) for counts in everyone if counts]
+    numbers = [Counter(name for name, _ in part) for part in parts]
+    if any(count.ambiguous for counts in everyone for count in counts) or any(
+        len({each[name] for each in numbers if not name or name in each}) > 1 for name in set().union(*numbers)
+    ):
+        raise no_single_weight(
+            "a term that only some parts of the batch have (compute it in every part, as in "
+            "`(losses * mask).sum() / mask.sum().clamp(min=1)`)"
+        )
+    totals = [
+        math.fsum(part[key].value or 0 for part in parts if key in part) for key in _keys(_counts(terms), by_head)
+    ]
     varying = (term for term in terms if term.kind is not Kind.CONSTANT)
     return [
         (term, divisor if term.count is None else term.count * divisor / (total or 1))
