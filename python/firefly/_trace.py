@@ -7,7 +7,9 @@ The probe in `agent/probe` includes it, so it must run on Python 3.8.
 from __future__ import annotations
 
 import os
+import re
 import struct
+import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -27,6 +29,14 @@ _MAX_STALE_RESULTS = 64
 _RESULT_SUFFIX = "r"
 _VALUE = "value: "
 _MAX_METRIC_NAME_LENGTH = 200
+_MAX_ARGUMENTS, _MAX_ARGUMENT_LENGTH = 200, 200
+_SECRET_NAME = r"(token|key|secret|password|passwd|credentials?|auth|authorization)"
+_SECRET = re.compile(_SECRET_NAME + "$", re.IGNORECASE)
+# Everything after such a name within an argument, and the user and the query of a URL.
+_SECRET_TAIL = re.compile(rf"""({_SECRET_NAME}["']?\s*[=:]|://[^?]*\?).*""", re.IGNORECASE | re.DOTALL)
+_URL_USER = re.compile(r"://[^/@]*@")
+# A shorter value of a variable that only looks secret is a setting.
+_MIN_GUESSED_LENGTH = 12
 _numbers = count()
 
 
@@ -162,6 +172,25 @@ def pieces(text: str) -> list[str]:
     """Splits a text into the names of consecutive events."""
     size = 32 if text.isascii() else 8
     return [text[start : start + size] for start in range(0, len(text), size)]
+
+
+def record_arguments() -> None:
+    """The jobs of an array have one command, so only their processes know how they differ."""
+    names = os.environ.get("FIREFLY_SECRET_ENV", "").split(",")
+    variables = dict(os.environ)
+    names += [name for name in variables if _SECRET.search(name) and len(variables[name]) >= _MIN_GUESSED_LENGTH]
+    secrets = [line for name in names for line in variables.get(name, "").splitlines() if line]
+    track, time, previous = Track("arguments"), now(), ""
+    for index, word in enumerate(map(str, sys.argv[:_MAX_ARGUMENTS])):
+        follows_option = previous.startswith("-") and _SECRET.search(previous) and not word.startswith("--")
+        if follows_option or any(secret in word for secret in secrets):
+            text = "***"
+        else:
+            text = _URL_USER.sub("://***@", word)[:_MAX_ARGUMENT_LENGTH] if index else os.path.basename(word)
+            text = _SECRET_TAIL.sub(r"\1***", text)
+        previous = "" if "=" in word else word
+        for piece in pieces(text):
+            track.record(piece, time, time, index)
 
 
 def _remove_stale(folder: str) -> None:

@@ -129,11 +129,20 @@ def report(**values: float) -> None:
 
     It is cheap enough for every step. Call it on rank 0, or on each rank whose values differ.
     """
+    if not _curves and os.environ.get("RANK") == "0":
+        _trace.record_arguments()
+    step = _step if _since else _observed_step() or _step or -1
     for name, number in values.items():
         if name not in _curves:
             _curves[name] = _trace.Curve(name)
-        _curves[name].add(float(number), step=_step or -1)
+        _curves[name].add(float(number), step=step)
         _curves[name].summarize()
+
+
+def _observed_step() -> int:
+    """The step that the probe has counted, or 0."""
+    trainer = getattr(getattr(sys.modules.get("_firefly_probe"), "probe", None), "trainer", None)
+    return (trainer.resumed_step or 0) + trainer.steps if trainer else 0
 
 
 def saved(step: int, path: str | os.PathLike | None = None) -> None:

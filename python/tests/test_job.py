@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 import harness
+import probed
 import pytest
 
 SOURCE = Path(__file__).resolve().parents[1]
@@ -166,6 +167,17 @@ def test_it_needs_no_torch():
     env = {"PYTHONPATH": str(SOURCE), "PATH": os.environ["PATH"]}
     ran = subprocess.run([sys.executable, "-S", "-c", code], env=env, capture_output=True, text=True)
     assert ran.stdout == "False\n", ran.stderr
+
+
+def test_reported_values_come_with_the_arguments_and_step_zero(tmp_path, monkeypatch, job):
+    monkeypatch.setenv("FIREFLY_TRACE", str(tmp_path))
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setattr(sys, "argv", ["train.py", "--lr=1", "--token=abc"])
+    job.report(loss=3)
+    job.report_progress(0)
+    job.report(loss=2)
+    assert dict(probed.tracks(tmp_path))["arguments"] == ["train.py", "--lr=1", "--token=***"]
+    assert probed.points(tmp_path)["loss"] == [(3, -1), (2, 0)]
 
 
 def test_curves_keep_a_long_run_and_what_is_no_number(tmp_path, monkeypatch, job):

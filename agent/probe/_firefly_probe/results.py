@@ -16,14 +16,6 @@ _MAX_METRICS = 16
 _MAX_WITH_MAIN_METRICS = 20
 _MAX_DIRECTORIES = 10_000
 _EVALUATION = re.compile(r"(?<![a-z])(eval[a-z]*|val|valid[a-z]*|test)(?![a-z])", re.IGNORECASE)
-_MAX_ARGUMENTS, _MAX_ARGUMENT_LENGTH = 200, 200
-_SECRET_NAME = r"(token|key|secret|password|passwd|credentials?|auth|authorization)"
-_SECRET = re.compile(_SECRET_NAME + "$", re.IGNORECASE)
-# Everything after such a name within an argument, and the user and the query of a URL.
-_SECRET_TAIL = re.compile(rf"""({_SECRET_NAME}["']?\s*[=:]|://[^?]*\?).*""", re.IGNORECASE | re.DOTALL)
-_URL_USER = re.compile(r"://[^/@]*@")
-# A shorter value of a variable that only looks secret is a setting.
-_MIN_GUESSED_LENGTH = 12
 
 
 class Scalars:
@@ -47,7 +39,7 @@ class Scalars:
     def record_arguments(self) -> None:
         if not self._has_arguments and "FIREFLY_JOB_ID" in os.environ:
             self._has_arguments = True
-            _record_arguments()
+            trace.record_arguments()
 
     def add(self, values: dict[str, Any], step: int = -1) -> None:
         reported = getattr(sys.modules.get("firefly.job"), "_curves", ())
@@ -65,22 +57,3 @@ class Scalars:
             elif not self._has_omitted:
                 self._has_omitted = True
                 trace.Track("omitted metrics").ended(name, trace.now())
-
-
-def _record_arguments() -> None:
-    """The jobs of an array have one command, so only their processes know how they differ."""
-    names = os.environ.get("FIREFLY_SECRET_ENV", "").split(",")
-    variables = dict(os.environ)
-    names += [name for name in variables if _SECRET.search(name) and len(variables[name]) >= _MIN_GUESSED_LENGTH]
-    secrets = [line for name in names for line in variables.get(name, "").splitlines() if line]
-    track, time, previous = trace.Track("arguments"), trace.now(), ""
-    for index, word in enumerate(map(str, sys.argv[:_MAX_ARGUMENTS])):
-        follows_option = previous.startswith("-") and _SECRET.search(previous) and not word.startswith("--")
-        if follows_option or any(secret in word for secret in secrets):
-            text = "***"
-        else:
-            text = _URL_USER.sub("://***@", word)[:_MAX_ARGUMENT_LENGTH] if index else os.path.basename(word)
-            text = _SECRET_TAIL.sub(r"\1***", text)
-        previous = "" if "=" in word else word
-        for piece in trace.pieces(text):
-            track.record(piece, time, time, index)
