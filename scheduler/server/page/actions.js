@@ -1,6 +1,6 @@
 // The buttons of a job's page.
 
-import { ask, confirmAction, el, jobLink, showDialog, ApiError } from "./parts.js";
+import { ask, confirmAction, el, jobLink, shellWord, showDialog, ApiError } from "./parts.js";
 import { ENDED } from "./summary.js";
 
 /** The idempotency key of each visit to a page, so that repeated clicks submit only one job. @type {WeakMap<AbortSignal, string>} */
@@ -34,7 +34,7 @@ export function actions(job, place) {
   const rank = async () => {
     const field = el("input", { name: "priority", type: "number", required: true, value: job.priority });
     const said = await showDialog(`Priority of ${job.name} (${job.job})`, el("label", {}, "Priority (higher runs first)", field), "Set priority", "main");
-    if (said) await act("priority", { priority: Number(said.priority) })();
+    if (said) await act("priority", { priority: Number(said.priority), reason: said.reason })();
   };
   const key = keys.get(place.signal) ?? `page ${job.job} ${Math.random()}`;
   keys.set(place.signal, key);
@@ -54,7 +54,10 @@ export function actions(job, place) {
       job.suspendable && some("running") && el("button", { onclick: act("suspend", {}), title: "Save a checkpoint, release the nodes and hold the job until it is resumed" }, "Suspend"),
       some("pending") && el("button", { onclick: act("hold", {}), title: "Keep the job from starting until it is resumed" }, "Hold"),
       some("pending", "held") && el("button", { onclick: rank }, "Priority …"),
-      over && job.can_rerun && el("button", { onclick: again, title: "Submit a new job with the same settings" }, "Run again"),
+      over && job.user === place.me.user && (job.can_rerun && !job.snapshot
+        ? el("button", { onclick: again, title: "Submit a new job with the same settings" }, "Run again")
+        // Only the command can copy a code snapshot, or run a job for a session that has no Unix account.
+        : el("span", { class: "quiet" }, "To run it again: ", el("code", {}, `ff job rerun ${shellWord(job.job)}`))),
       !over && !states.every((/** @type {string} */ name) => name === "stopping") && el("button", { class: "ends", onclick: stop }, "Stop …")),
     el("p", { id: "said", class: "bad", role: "alert", "data-own": true }));
 }

@@ -33,8 +33,9 @@ export function members(job, { data = [], error }, sort) {
   const order = (/** @type {any} */ row) => sign * (value(row, key) ?? sign * Infinity);
   if (key) rows.sort((a, b) => (key === "arguments" ? sign * compareArguments(words(a), words(b)) : order(a) - order(b) || 0));
   const metrics = [...new Map(data.flatMap((result) => Object.entries(result.metrics)))];
-  // Those with a known goal choose the winner, so they are first.
-  metrics.sort(([, a], [, b]) => Number(!a.best) - Number(!b.best));
+  // Those with a known goal choose the winner, so they are first. As in `ff job results`, those of validation lead.
+  const isTraining = (/** @type {string} */ name) => Number(!/val/i.test(name));
+  metrics.sort(([one, a], [other, b]) => Number(!a.best) - Number(!b.best) || isTraining(one) - isTraining(other) || one.length - other.length);
   /** @param {string} name @param {string} statistic @returns {Column} */
   const column = (name, statistic) => [`${name} (${statistic})`, (row) => {
     const number = value(row, `${name}:${statistic}`);

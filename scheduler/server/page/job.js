@@ -1,6 +1,6 @@
 // The page of one job or array: a summary, and tabs for logs, charts, the timeline, goodput, incidents and details.
 
-import { ask, bytes, count, counted, duration, el, jobLink, moment, priorityName, query, state, table } from "./parts.js";
+import { ask, bytes, count, counted, duration, el, jobLink, moment, priorityName, query, shellWord, state, table } from "./parts.js";
 import { actions } from "./actions.js";
 import { members } from "./array.js";
 import { jobGoodput } from "./goodput.js";
@@ -100,9 +100,6 @@ function access(job) {
     el("pre", { class: "command", id: "connect", tabindex: "0" }, [`ff job exec ${id}`, ...forwards, `ff job ssh --config ${id}`].join("\n")),
   ];
 }
-
-/** Quotes a word so that the command can be pasted into a shell. @param {string} word */
-const shellWord = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
 /** @param {any} job */
 const details = (job) => [

@@ -246,11 +246,14 @@ export const day = (ms) => DAYS.format(ms);
  * @param {number | null} ms
  */
 export function expectedStart(ms) {
-  if (!ms) return el("span", { class: "quiet", title: "It waits for a job without a time limit, for a quota or for more nodes, or it is too far back in the queue." }, "unknown");
+  if (!ms) return el("span", { class: "quiet", title: "It waits for a job without a time limit or for more nodes, or it is too far back in the queue." }, "unknown");
   // Dates end long before the largest time limit does.
   if (ms - Date.now() > 31_536_000_000) return "in over a year";
   return el("time", { datetime: new Date(ms).toISOString(), title: moment(ms) }, ms - Date.now() < 1000 ? "now" : `in ${duration(ms - Date.now())}`);
 }
+
+/** Quotes a word so that the command can be pasted into a shell. @param {string} word */
+export const shellWord = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
 /** The names that `ff run --priority` accepts. */
 const PRIORITIES = new Map([[50, "extreme"], [40, "very-high"], [30, "high"], [20, "above-normal"], [10, "normal"], [5, "below-normal"], [0, "low"]]);
@@ -400,7 +403,7 @@ export function bar(label, parts, kind = "") {
  * @param {string} title
  * @param {Child} what an explanation, or named input fields
  * @param {string} verb
- * @param {string} [kind] of the button. An action that ends something also asks for a reason.
+ * @param {string} [kind] the class of the button
  * @returns {Promise<Record<string, string> | null>}
  */
 export function showDialog(title, what, verb, kind = "ends") {
@@ -411,7 +414,7 @@ export function showDialog(title, what, verb, kind = "ends") {
     const form = el("form", { method: "dialog" },
       el("h2", { id: "asked" }, title),
       what,
-      kind === "ends" && el("label", {}, "Reason (for the audit log)", reason),
+      el("label", {}, "Reason (for the audit log)", reason),
       el("div", { class: "tools" }, cancel, go));
     const dialog = el("dialog", { "aria-labelledby": "asked" }, form);
     dialog.onclose = () => {
@@ -421,7 +424,7 @@ export function showDialog(title, what, verb, kind = "ends") {
     };
     document.body.append(dialog);
     dialog.showModal();
-    (form.querySelector("input") ?? reason).focus();
+    form.querySelector("input").focus();
   });
 }
 

@@ -21,7 +21,9 @@ export const accounts = {
   show: ({ by, days, lines, found, all }) => {
     // Compare by GPU hours if any were used, and otherwise by rank hours.
     const what = all[0] > 0 ? 2 : 4;
+    const total = ["", "", ...all];
     const key = (/** @type {any[]} */ line) => {
+      if (line === total) return el("strong", {}, "total");
       if (by === "day") return new Date(line[0] * 24 * HOUR).toISOString().slice(0, 10);
       if (by === "job" && line[0]) return [jobLink(line[0]), " ", line[1]];
       return line[0] || line[1] || el("span", { class: "quiet" }, "unnamed");
@@ -41,8 +43,8 @@ export const accounts = {
         ["core hours", (line) => hours(line[3]), "number wide"],
         ["rank hours", (line) => hours(line[4]), "number"],
         ["node hours", (line) => hours(line[5]), "number wide"],
-        ["goodput", (line) => goodputText(line[6]) || el("span", { class: "quiet" }, "unknown"), "number wide"],
-      ], lines),
+        ["goodput", (line) => line !== total && (goodputText(line[6]) || el("span", { class: "quiet" }, "unknown")), "number wide"],
+      ], [...lines, total]),
       found > lines.length && el("p", { class: "quiet" }, `Showing the first ${count(lines.length)} of ${count(found)}. `, el("code", {}, "ff job acct"), " lists all."),
     ];
   },

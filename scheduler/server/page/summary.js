@@ -30,7 +30,7 @@ function hosts(job) {
 export function summary(job) {
   const { ended, cores = null, memory = 0, gpu_percent: gpuPercent = null, gpu_memory: gpuMemory = 0 } = job.usage ?? {};
   const isWaiting = job.state === "pending" || job.state === "held";
-  const unmeasured = job.state === "running" && !job.members && note("measuring …");
+  const unmeasured = () => job.state === "running" && !job.members && note("measuring …");
   const step = job.attempts.at(-1)?.step;
   return facts([
     ["User", job.user],
@@ -43,9 +43,9 @@ export function summary(job) {
     ["Nodes", (isWaiting || job.members) && count(job.nodes)],
     ["GPU", gpuPercent === null ? job.gpus && counted(job.gpus, "GPU")
       : [`${Math.round(gpuPercent)} %, ${bytes(gpuMemory)}`, note(job.gpus && ` on ${counted(job.gpus, "GPU")}`)]],
-    [ended ? "Mean CPU" : "CPU", cores === null ? unmeasured
+    [ended ? "Mean CPU" : "CPU", cores === null ? unmeasured()
       : [`${cores.toFixed(cores < 1 ? 2 : 1)} cores`, note(job.cores_per_node && ` of ${count(job.cores_per_node * job.nodes)}`)]],
-    [ended ? "Peak memory" : "Memory", memory ? [bytes(memory), note(job.memory_per_node && ` of ${bytes(job.memory_per_node * job.nodes)}`)] : unmeasured],
+    [ended ? "Peak memory" : "Memory", memory ? [bytes(memory), note(job.memory_per_node && ` of ${bytes(job.memory_per_node * job.nodes)}`)] : unmeasured()],
     ["Hosts", !isWaiting && job.hosts?.length && hosts(job)],
     ["Image", job.image && [job.image, note(job.image_digest ? ` (${job.image_digest.slice(0, SHORT_DIGEST_LENGTH)})` : 0)]],
     ["Ports", job.ports.join(", ")],

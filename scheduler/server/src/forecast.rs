@@ -91,9 +91,11 @@ pub(crate) fn annotate(entry: &mut wire::Job, jobs: &[&Job], forecast: &Forecast
 fn sentence(id: JobId, forecast: &Forecast, view: View<'_>) -> Option<(String, Option<u64>)> {
     let (job, start) = first_of(view.core.job(id), forecast)?;
     let is_previous = |other: &&Job| forecast[&other.id].position + 1 == start.position;
-    let place = match jobs_in(&job.spec.group, forecast, view).find(is_previous) {
-        Some(previous) => format!("number {} in the queue, after {}", start.position, previous.label()),
-        None => "next in the queue".to_owned(),
+    let previous = jobs_in(&job.spec.group, forecast, view).find(is_previous);
+    let after = previous.map(|previous| format!(", after {}", previous.label())).unwrap_or_default();
+    let place = match start.position {
+        1 => "next in the queue".to_owned(),
+        position => format!("number {position} in the queue{after}"),
     };
     let wait = start.unix_ms.map(|at| at.saturating_sub(view.now.unix_ms).div_ceil(1_000));
     let time = wait.map(|s| format!(", and starts in {s} s if jobs run until their time limits"));

@@ -33,7 +33,9 @@ impl Hangs {
         horizon: i64,
         context: &mut Context<'_>,
     ) {
-        let Some(incident) = context.record.open(IncidentKind::Hang).cloned() else { return };
+        let Some(open) = context.record.open(IncidentKind::Hang) else { return };
+        open.lost_ms = context.now.unix_ms.saturating_sub(open.began_unix_ms);
+        let incident = open.clone();
         if let Some(sign) = self.recovery_time(&incident, situation, horizon, context.now) {
             return self.end_incident(situation, context.now.unix_time(sign), context);
         }

@@ -40,7 +40,9 @@ impl AuditEntry {
     fn is_about(&self, what: &str) -> bool {
         // An action on an array also applies to its members.
         let array = |label: &str| label.split('[').next().map(str::to_owned);
+        // A maintenance window names its nodes and its times.
         self.to == what
+            || self.to.split(' ').any(|word| word == what)
             || self.user == what
             || self.owner == what
             || (!what.is_empty() && array(&self.to) == array(what))

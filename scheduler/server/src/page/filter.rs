@@ -26,7 +26,7 @@ pub(super) struct ListFilter {
 impl ListFilter {
     pub(super) fn of(query: &Query) -> Self {
         let words: Vec<String> = query.text("find").split_whitespace().map(str::to_lowercase).collect();
-        let has_number = words.iter().any(|word| word.ends_with(|c: char| c.is_ascii_digit()));
+        let has_number = words.iter().any(|word| word.ends_with(|c: char| c.is_ascii_digit() || c == ']'));
         Self {
             words,
             has_number,

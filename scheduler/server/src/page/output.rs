@@ -50,18 +50,28 @@ impl Filter {
 
 /// A line as time, attempt, rank, stream and text. The streams are 0 for standard output, 1 for
 /// standard error, 2 for the scheduler and 3 for a terminal.
-fn line(chunk: &LogChunk) -> Value {
+fn line(chunk: &LogChunk, find: &str) -> Value {
     let text = String::from_utf8_lossy(&chunk.line);
-    let text = match text.char_indices().nth(MAX_LINE_CHARS).filter(|_| !chunk.is_raw) {
-        Some((end, _)) => format!("{} … and {} more bytes", &text[..end], text.len() - end),
-        None => text.into_owned(),
-    };
+    let text = if chunk.is_raw { text.into_owned() } else { shortened(&text, find) };
     let stream = match (chunk.is_system, chunk.is_stderr) {
         (true, _) => 2,
         (false, _) if chunk.is_raw => 3,
         (false, stderr) => i32::from(stderr),
     };
     json!([chunk.unix_ms, chunk.epoch, chunk.rank, stream, text])
+}
+
+/// The start of a long line, or the part around the first match of `find` if that lies beyond.
+fn shortened(text: &str, find: &str) -> String {
+    let lower = text.to_lowercase();
+    let match_end = lower.find(find).map_or(0, |at| lower[..at + find.len()].chars().count());
+    let skipped = if match_end > MAX_LINE_CHARS { match_end - MAX_LINE_CHARS / 2 } else { 0 };
+    let offset = |chars| text.char_indices().nth(chars).map_or(text.len(), |(offset, _)| offset);
+    let (start, end) = (offset(skipped), offset(skipped + MAX_LINE_CHARS));
+    let before = if start > 0 { format!("{start} earlier bytes … ") } else { String::new() };
+    let after =
+        if end < text.len() { format!(" … and {} more bytes", text.len() - end) } else { String::new() };
+    format!("{before}{}{after}", &text[start..end])
 }
 
 fn disk(error: &std::io::Error) -> ApiError {
@@ -175,7 +185,14 @@ fn back(log: &JobLog, before: Option<Cursor>, filter: &Filter) -> std::io::Resul
         let piece = log.read_back(until, CHUNK_BYTES)?;
         end = end.or(Some(piece.until));
         scanned += CHUNK_BYTES;
-        lines.extend(piece.chunks.iter().rev().filter(|chunk| filter.wants(chunk)).map(line));
+        lines.extend(
+            piece
+                .chunks
+                .iter()
+                .rev()
+                .filter(|chunk| filter.wants(chunk))
+                .map(|chunk| line(chunk, &filter.find)),
+        );
         // With a filter, one chunk may contain few matches or none.
         let is_enough = lines.len() >= MAX_MATCHES || scanned >= MAX_SEARCH_BYTES;
         if piece.from.is_none() || is_enough || (filter.rank.is_none() && filter.find.is_empty()) {
@@ -208,7 +225,11 @@ async fn follow(
         let read = log.clone();
         let (chunks, next) =
             on_disk(move || read.read(at.map_or_else(|| read.settle(after), Ok)?, CHUNK_BYTES)).await?;
-        let lines: Vec<Value> = chunks.iter().filter(|chunk| filter.wants(chunk)).map(line).collect();
+        let lines: Vec<Value> = chunks
+            .iter()
+            .filter(|chunk| filter.wants(chunk))
+            .map(|chunk| line(chunk, &filter.find))
+            .collect();
         let is_end = chunks.is_empty();
         at = Some(next);
         let answer = || json!({ "lines": lines, "until": next.to_string(), "over": is_over && is_end });
