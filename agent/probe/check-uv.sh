@@ -9,6 +9,7 @@ for word; do
     case $word in
         pip | sync | run | add | remove | tool | venv | python) command=${command:-$word} ;;
         --quiet | -q | -qq | --dry-run) continue ;;
+        -q* | -[Un]q*) word=$(printf '%s\n' "$word" | sed -E 's/^(-[Un]?)q+/\1/') ;;
         --target | --target=* | --prefix | --prefix=*) [ "$command" != pip ] || exit 0 ;;
     esac
     set -- "$@" "$word"

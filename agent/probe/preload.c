@@ -115,7 +115,9 @@ __attribute__((constructor)) static void add_probe(int count, char **arguments) 
     int is_in_snapshot = value_of("FIREFLY_CODE_COPY=", environ) && gnu_get_libc_version;
     if (is_in_snapshot && name && !strncmp(name, "uv", sizeof "uv")) check_uv(count, arguments);
     if (is_shell) {
-        static const struct sigaction ON_PREEMPTION = {.sa_handler = exit_after_trap, .sa_flags = SA_RESTART};
+        // Bash's own handler may never return, so it must not interrupt this one.
+        static const struct sigaction ON_PREEMPTION = {
+            .sa_handler = exit_after_trap, .sa_mask = {{~0UL}}, .sa_flags = SA_RESTART};
         if (trap_list) sigaction(SIGSTKFLT, &ON_PREEMPTION, NULL);
         if (is_in_path) remove_entry("PYTHONPATH=", own, own + (end - start));
         remove_entry("LD_PRELOAD=", start, end + strlen(LIBRARY));

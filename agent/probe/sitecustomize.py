@@ -76,7 +76,8 @@ class _ImportWatcher:
 
 
 def _watch_imports():
-    is_wanted = os.environ.get("FIREFLY_TRACE") and os.environ.get("FIREFLY_PROBE") != "0" and "0" not in _CODE_CHECK[2:3]
+    switches = [os.environ.get("FIREFLY_PROBE")] + _CODE_CHECK[2:3]
+    is_wanted = os.environ.get("FIREFLY_TRACE") and "0" not in switches
     # A job that was submitted from another job may have two copies of the probe on its path.
     is_installed = any(hasattr(finder, "is_firefly_probe") for finder in sys.meta_path)
     if is_wanted and not is_installed and sys.hexversion >= 0x03080000:

@@ -363,7 +363,7 @@ pub(crate) struct Status {
     pub(crate) preempt_signal: u32,
     #[serde(default)]
     pub(crate) uses_control: bool,
-    /// A preemption has been requested, and the rank uses its control directory without `firefly.job`.
+    /// A preemption has been requested, and the rank polls its control directory without `firefly.job`.
     #[serde(default)]
     pub(crate) may_have_seen_request: bool,
     /// These three are as in `RankReport`.

@@ -11,9 +11,8 @@ use std::path::{Path, PathBuf};
 
 const SCRIPTS: [&str; 2] = [".sh", ".bash"];
 const SETTINGS: [&str; 3] = [".yaml", ".yml", ".toml"];
-/// JSON is also a format of results. A file is taken for one if its name or its option contains such a word.
-const RESULT_WORDS: [&str; 9] =
-    ["out", "result", "metric", "log", "save", "stat", "report", "summary", "pred"];
+/// Jobs also write JSON. A file holds settings if its name or its option contains such a word, or if it follows a script.
+const SETTINGS_WORDS: [&str; 8] = ["conf", "cfg", "deepspeed", "ds_", "zero", "param", "setting", "args"];
 const MAX_FILES: usize = 256;
 /// A request must fit into one environment variable.
 const MAX_NAME_BYTES: usize = 256;
@@ -26,8 +25,8 @@ fn has_suffix(word: &str, suffixes: &[&str]) -> bool {
 
 /// Whether a command's word names its settings. `previous` is the word before it.
 fn is_settings(previous: &str, word: &str) -> bool {
-    let is_result = |text: &str| text == "-o" || RESULT_WORDS.iter().any(|part| text.contains(part));
-    has_suffix(word, &SETTINGS) || (word.ends_with(".json") && !is_result(word) && !is_result(previous))
+    let is_named = || SETTINGS_WORDS.iter().any(|part| previous.contains(part) || word.contains(part));
+    has_suffix(word, &SETTINGS) || (word.ends_with(".json") && (previous.ends_with(".py") || is_named()))
 }
 
 /// An installed file, such as an interpreter or conda's setup, may differ between nodes.
@@ -182,7 +181,7 @@ mod tests {
                 "a.sh ./b.sh c.yaml ./train",
             ),
             (". settings; source \"$(dirname \"$0\")/lib.sh\"; sh ${ROOT}/x/y.sh", "settings lib.sh x/y.sh"),
-            ("make all; train ds.json --output a.json metrics.json", "Makefile ds.json"),
+            ("make all; python t.py a.json --deepspeed b.json --out c.json", "Makefile a.json b.json"),
             ("cd sub\nsh a.sh", "a.sh sub/a.sh"),
             ("# sh old.sh\n. .venv/bin/activate; . /opt/conda/etc/profile.d/conda.sh; . $FILE", ""),
             ("sed s/a/b/ in.yaml > run.yaml; cp in.yaml out/c.yaml; train run.yaml", "in.yaml in.yaml"),

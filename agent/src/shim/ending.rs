@@ -14,6 +14,8 @@ const OBSTACLE_INTERVAL: Duration = Duration::from_secs(3);
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
 /// A process that reads from a pipe may ignore the end of its input.
 const FILTER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A filter that was forked just before the command's exit may not have connected its pipe yet.
+const FILTER_START_TIMEOUT: Duration = Duration::from_secs(1);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// `EX_IOERR` of sysexits.h: the command has succeeded, but its output is incomplete.
 const EXIT_OUTPUT_LOST: i32 = 74;
@@ -48,11 +50,12 @@ impl Shim {
     pub(super) fn await_filters(&mut self) {
         self.has_command_exited = true;
         let (since, mut log_end, mut progress) = (Instant::now(), self.streams.log_end(), Instant::now());
-        while self.deadline.is_none()
-            && !sys::children().is_empty()
-            && Tree::read(self.status.shim.pid, None, &self.sessions.interactive)
-                .has_draining_filter(self.input_pipe)
-        {
+        while self.deadline.is_none() && !sys::children().is_empty() {
+            let tree = Tree::read(self.status.shim.pid, None, &self.sessions.interactive);
+            let may_be_starting = since.elapsed() < FILTER_START_TIMEOUT && tree.has_active_member();
+            if !may_be_starting && !tree.has_draining_filter(self.input_pipe) {
+                break;
+            }
             // A slow reader holds the filter up, and a filter that writes is not stuck.
             if std::mem::replace(&mut log_end, self.streams.log_end()) != log_end
                 || self.streams.awaits_reader()

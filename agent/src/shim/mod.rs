@@ -606,7 +606,10 @@ impl Shim {
             match self.status.process {
                 // Its process ID may be in use again.
                 _ if self.has_command_exited => {}
-                Some(process) if grace_ms > 0 => self.termination.begin(process.pid, self.trace_dir()),
+                Some(process) if grace_ms > 0 => {
+                    self.watch_wrappers();
+                    self.termination.begin(process.pid, self.trace_dir());
+                }
                 _ => self.kill(),
             }
             self.deadline = Some(deadline);

@@ -4,8 +4,9 @@ use super::control_link::ControlLink;
 use super::ear::Ear;
 use super::{Shim, name};
 use crate::files::{self, Suspend};
-use crate::signalling::{Kind, Member, Tree};
+use crate::signalling::{Evidence, Kind, Member, Tree};
 use crate::{signals, state_file, sys};
+use rustix::process::Signal;
 
 impl Shim {
     /// Searches for the programs that may save, and sends them the preemption signal once it is due.
@@ -22,7 +23,7 @@ impl Shim {
         if !(self.preemption.take_due() || is_urgent) {
             return;
         }
-        let tree = Tree::read(self.status.shim.pid, self.trace_dir().as_deref(), &self.sessions.interactive);
+        let tree = self.tree();
         let (scripts, tasks) = signals::scripts_and_commands(first, self.prepare.batch);
         let is_wanted = self.prepare.preempt_signal.is_some() || !self.status.uses_control;
         let selected = (request.may_signal && is_wanted).then(|| self.preemption.select(&tree, &scripts));
@@ -37,8 +38,10 @@ impl Shim {
             self.callers.watch(&tree, program, self.prepare.nodes > 1);
         }
         if self.status.uses_control && !tree.members.iter().any(|member| member.polls) {
-            // Any process may be the one that polls the request. It may exit without a word, below a script that succeeds.
-            self.status.may_have_seen_request = true;
+            // Without reports, which come from rank 0, the job polls the directory. It may exit before it can be traced.
+            self.status.may_have_seen_request |=
+                self.prepare.rank == 0 && !self.ear.as_ref().is_some_and(Ear::has_reports);
+            // Any process may be the one that polls, and its script must not continue after it.
             let others =
                 tree.members.iter().filter(|member| member.process != first && member.kind != Kind::Firefly);
             others.for_each(|member| self.callers.trace(member.process));
@@ -55,6 +58,21 @@ impl Shim {
         }
     }
 
+    /// At a stop, a wrapper gets SIGTERM only after its program. It must not take that program's exit for a success.
+    pub(super) fn watch_wrappers(&mut self) {
+        let tree = self.tree();
+        for program in tree.programs(Signal::TERM, Evidence::Specific) {
+            if tree.ancestors(program).any(Member::is_handling_wrapper) {
+                self.callers.is_interrupted = true;
+                self.callers.watch(&tree, program, self.prepare.nodes > 1);
+            }
+        }
+    }
+
+    fn tree(&self) -> Tree {
+        Tree::read(self.status.shim.pid, self.trace_dir().as_deref(), &self.sessions.interactive)
+    }
+
     /// Terminates the scripts whose preempted programs have exited.
     pub(super) fn terminate_callers(&mut self) {
         if self.callers.holds_exits() {
@@ -65,8 +83,7 @@ impl Shim {
         let saved = std::mem::take(&mut self.callers.saved);
         if !saved.is_empty() {
             self.callers.is_interrupted = true;
-            let tree =
-                Tree::read(self.status.shim.pid, self.trace_dir().as_deref(), &self.sessions.interactive);
+            let tree = self.tree();
             for program in tree.members.iter().filter(|member| saved.contains(&member.process.pid)) {
                 self.callers.watch(&tree, program, self.prepare.nodes > 1);
             }

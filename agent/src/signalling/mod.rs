@@ -73,11 +73,8 @@ impl GroupTermination {
         let mut forwarded = Vec::new();
         for receiver in tree.programs(Signal::TERM, Evidence::Specific) {
             let of_kind = |kind| move |member: &&Member| member.group == group && member.kind == kind;
-            // A wrapper's handler may kill the program, as a launcher's does.
-            let is_wrapper =
-                |member: &&Member| member.is_waiting && member.catches(Signal::TERM, Evidence::Specific);
             let is_launcher = |member: &&Member| {
-                member.group == group && (member.kind == Kind::Launcher || is_wrapper(member))
+                member.group == group && (member.kind == Kind::Launcher || member.is_handling_wrapper())
             };
             let mut launchers: Vec<&Member> = tree.ancestors(receiver).filter(is_launcher).collect();
             // A deferred make would run its next command. It forwards the signal to its child, and waits for it.

@@ -19,6 +19,11 @@ pub(crate) enum Evidence {
 }
 
 impl Member {
+    /// Whether it only waits for a child, and has a handler for SIGTERM that may kill that child or outlast it.
+    pub(crate) fn is_handling_wrapper(&self) -> bool {
+        self.is_waiting && self.catches(Signal::TERM, Evidence::Specific)
+    }
+
     pub(crate) fn catches(&self, signal: Signal, evidence: Evidence) -> bool {
         if evidence == Evidence::Probed && self.kind == Kind::Other {
             return false;

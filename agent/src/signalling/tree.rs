@@ -165,6 +165,12 @@ impl Tree {
         children.filter(|child| pipe(child.process, 0).is_some_and(|input| Some(input) != own)).collect()
     }
 
+    /// Whether a process runs, or waits for a CPU or a disk.
+    pub(crate) fn has_active_member(&self) -> bool {
+        let state = |member: &Member| StatFields::of(&read_stat(member.process.pid)?)?.state();
+        self.members.iter().any(|member| matches!(state(member), Some('R' | 'D')))
+    }
+
     /// Whether a process reads from a pipe that none of the others writes to, so that it will reach the end of its input.
     /// `own_input` is the inode of the pipe that the shim writes to.
     pub(crate) fn has_draining_filter(&self, own_input: Option<u64>) -> bool {

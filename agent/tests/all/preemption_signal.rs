@@ -243,9 +243,11 @@ async fn nothing_runs_after_a_preempted_program() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_runs_after_a_stopped_program() {
-    let cluster = Cluster::start(quick(), &[2]).await;
+    let cluster = Cluster::start(quick(), &[3]).await;
     let dir = cluster.dir.path();
-    for id in start_pipelines(&cluster, &["exec make", "python3 -S train.py && . ./publish"]).await {
+    let commands =
+        ["exec make", "python3 -S train.py && . ./publish", "exec python3 -S forward.py python3 -S train.py"];
+    for id in start_pipelines(&cluster, &commands).await {
         let request = wire::StopJobRequest { job: id.to_string(), reason: String::new() };
         cluster.client().await.stop_job(request).await.unwrap();
         cluster.wait_state(id, JobState::Stopped).await;

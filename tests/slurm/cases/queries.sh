@@ -117,7 +117,12 @@ sacct -nP -j "$J" -o JobID,State
 #### sacct-fields
 submit -J name -N2 -t 10 --mem 1G --comment text -o /dev/null --wrap true
 ended
-sacct -XP -j "$J" -o JobIDRaw,User,NNodes,NCPUS,NodeList,Timelimit,ReqMem,WorkDir,Comment,Cluster
+sacct -XP -j "$J" -o JobIDRaw,User,NNodes,ReqCPUS,NodeList,Timelimit,ReqMem,WorkDir,Comment,Cluster
+
+#### sacct-cpus-of-two-nodes
+submit -N2 -o /dev/null --wrap true
+ended
+sacct -nXP -j "$J" -o NCPUS
 
 #### sacct-times
 submit -o /dev/null --wrap true

@@ -100,7 +100,7 @@ fn a_large_array_is_one_line_and_its_pending_jobs_can_be_cancelled() {
     let queue = |more: &[&str]| run(&[&["squeue", "-h", "-o", "%i %t"], more].concat());
     eventually("two run", || queue(&[]) == "1_0 R\n1_1 R\n1_[2-1999%2] PD\n");
     assert_eq!(queue(&["-r", "-j", "1_[5,7]"]), "1_5 PD\n1_7 PD\n");
-    assert_eq!(run(&["sacct", "-n", "-S", "now-1day"]).lines().count(), 2_000);
+    assert_eq!(run(&["sacct", "-nX", "-S", "now-1day"]).lines().count(), 2_000);
     assert_eq!(run(&["sacct", "-n", "-S", "now-2days", "-E", "now-1day"]), "");
     assert!(cluster.ff(&["--json", "job", "ls"]).ok().contains("j1[1999]"));
 

@@ -55,7 +55,8 @@ fn steps_follow_their_variables_and_their_worst_result_is_recorded() {
         steps.contains("\n1.batch|COMPLETED|0:0\n1.0|COMPLETED|0:0\n") && steps.contains("|FAILED|77:0\n"),
         "{steps}"
     );
-    assert!(cluster.ff(&["job", "why", "j1"]).ok().contains("failed with code 77"));
+    // The reason names the first failure, which is that of --wait.
+    assert!(cluster.ff(&["job", "why", "j1"]).ok().contains("its step 6 failed with code 143"));
 
     assert_eq!(run(&["sbatch", "-W", "-N2", "--exclusive", "--wrap", "true"]).code, 0);
     assert_eq!(run(&["sacct", "-nXP", "-j2", "-o", "AllocCPUS,ReqCPUS"]).ok(), format!("{cores}|2\n"));
