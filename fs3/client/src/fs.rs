@@ -263,6 +263,11 @@ impl Fs3 {
                 return Ok(attr);
             };
             let start = self.shared.find(id).filter(|_| change.opened).map(|open| open.write_start());
+            // Other nodes store their mapped pages only for a writer. Stored later, those would undo the truncation.
+            let _writer = match change.opened {
+                true => None,
+                false => Some(self.open(who, id, OpenMode { write: true, ..OpenMode::default() }).await?),
+            };
             let known = self.getattr(id).await?;
             if known.kind() == InodeKind::Directory {
                 return Err(FsError::invalid(

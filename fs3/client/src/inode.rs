@@ -158,6 +158,9 @@ impl OpenInode {
         let mut state = self.state();
         let before = state.lease;
         state.lease = telling.lease(attr, asked, answer, before);
+        if answer == ReplyKind::Settled {
+            state.has_other_writers = attr.shared;
+        }
         if before.is_revoked() || !state.lease.is_cached() {
             state.blocks.end_retention();
         }
@@ -219,7 +222,7 @@ impl OpenInode {
         self.shared.meta.change(what, method, (&Credentials::ROOT, Scope::Inodes(&[self.id])), request).await
     }
 
-    async fn fetch_attr(&self, wanted: GetAttrRequest) -> Result<Inode, FsError> {
+    pub(crate) async fn fetch_attr(&self, wanted: GetAttrRequest) -> Result<Inode, FsError> {
         match self.shared.meta.cache.fetch_attr(&self.shared.meta.connection, wanted).await {
             Ok(attr) if !self.is_same(&attr) => Err(deleted_error(self.id)),
             Err(error) if self.snapshot_id != 0 && error.kind() == ErrorKind::NotFound => {

@@ -5,12 +5,14 @@
 //! other writers away. Sending each changed range instead would take thousands of requests for one page of numbers.
 
 use crate::FsError;
+use crate::cancel::cancellable;
 use crate::data::overwrite::WriteStart;
 use crate::data::route::Route;
 use crate::file::File;
 use crate::inode::Access;
 use crate::parallel::all;
 use crate::write_buffer::Source;
+use firefly_proto::meta::GetAttrRequest;
 use firefly_types::ErrorKind;
 use futures::FutureExt;
 use std::sync::Arc;
@@ -75,6 +77,16 @@ impl File {
     pub fn is_leased(&self) -> bool {
         let leases = &self.inode.shared.leases;
         leases.is_active() && self.inode.state().lease.is_cached()
+    }
+
+    /// Makes the other writers drop their mapped pages. Call it after a sync: in an outdated page, a program's write
+    /// of the outdated value would be no change, and so would be lost.
+    pub async fn announce_sync(&self) {
+        if self.writable() && self.inode.state().has_other_writers {
+            let request = GetAttrRequest { inode_id: self.inode.id, has_synced: true, ..Default::default() };
+            // The sync has succeeded, and the other writers also find the change by themselves.
+            let _ = cancellable(self.inode.fetch_attr(request)).await;
+        }
     }
 
     /// Stores the changes of these pages, which are sorted. It never extends the file. Each handle reports a failure.

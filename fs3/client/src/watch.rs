@@ -112,7 +112,7 @@ async fn handle_recall(shared: &Shared, recall: &Recall) {
         return handle_quota_recall(shared, quotas).await;
     }
     if recall.look {
-        shared.leases.flush_cache(id).await;
+        shared.leases.flush_cache(recall).await;
         meta.delegations.flush_directory(id).await;
         meta.deferred_closes.flush_inode(id).await;
         if let Some(open) = shared.find(id)

@@ -21,6 +21,9 @@ const ENTRY_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(20);
 /// Longest wait for the invalidation of mapped pages. It may wait for a read, which waits for the recall.
 const PAGE_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(20);
 
+/// The same for another node's sync. A read that waits for an outage must not block that node.
+const SYNC_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The kernel's caches for one mount.
 pub(crate) struct KernelCache(pub(crate) Weak<Core>);
 
@@ -36,6 +39,15 @@ impl Cache for KernelCache {
                 && !core.fs.committed_attributes(inode).await.is_ok_and(|attr| !attr.shared)
             {
                 core.flush_pages(inode).await;
+            }
+        })
+    }
+
+    fn drop_mapped_pages(&self, inode: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(core) = self.0.upgrade().filter(|core| core.mappings.may_have_dirty_pages(inode)) {
+                let invalidation = tokio::spawn(async move { core.drop_pages(inode).await });
+                let _ = tokio::time::timeout(SYNC_INVALIDATION_TIMEOUT, invalidation).await;
             }
         })
     }

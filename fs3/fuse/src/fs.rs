@@ -499,6 +499,7 @@ impl Core {
                 let (file, reply) = (file(fh)?, ReplyEmpty::to(request));
                 self.serve_write(request, async move {
                     let synced = if datasync { file.fdatasync().await } else { file.fsync().await };
+                    file.announce_overwrites().await;
                     answer_open(synced, reply);
                 });
             }

@@ -65,6 +65,13 @@ pub(crate) struct Opened {
 }
 
 impl Opened {
+    /// As [`File::announce_sync`], unless this handle only appends, which outdates no mapped byte.
+    pub(crate) async fn announce_overwrites(&self) {
+        if self.may_read || !self.appends {
+            self.announce_sync().await;
+        }
+    }
+
     /// `flags`: of open(2). `may_have_pages`: as in [`Mappings::register`].
     pub(crate) fn new(file: File, flags: i32, mappings: &Mappings, may_have_pages: bool) -> Self {
         let may_read = flags & libc::O_ACCMODE != libc::O_WRONLY;

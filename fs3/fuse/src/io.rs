@@ -199,6 +199,7 @@ impl Core {
     pub(crate) async fn flush(&self, file: &Opened, process: LockOwner, reply: ReplyEmpty) {
         self.mappings.merged(file.inode_id()).await;
         let result = if self.options.relaxed_close { file.start_flush().await } else { file.flush().await };
+        file.announce_overwrites().await;
         file.note_close(&self.ranks, &result);
         self.release_process_locks(file.inode_id(), process.0).await;
         if file.writable() {

@@ -34,6 +34,8 @@ pub(crate) enum Question {
         read_only: bool,
         /// The reply must not wait for other clients.
         committed_only: bool,
+        /// The other writers must drop their mapped pages.
+        has_synced: bool,
         /// And wants the data of a small one.
         with_small: bool,
         /// Those are to be on the chains.
@@ -292,7 +294,15 @@ pub(crate) fn look(number: u16, head: &[u8], key: Option<&Arc<VerifiedKey>>) -> 
         method::GET_ATTR => {
             let r: wire::GetAttrRequest = decode(head)?;
             let wire::GetAttrRequest {
-                caller, inode_id, settled, with_small, on_chains, own, read_only, ..
+                caller,
+                inode_id,
+                settled,
+                with_small,
+                on_chains,
+                own,
+                read_only,
+                has_synced,
+                ..
             } = r;
             let committed_only = r.committed_only && !settled;
             let (inode, with_small) = (InodeId(inode_id), with_small || settled);
@@ -302,7 +312,16 @@ pub(crate) fn look(number: u16, head: &[u8], key: Option<&Arc<VerifiedKey>>) -> 
             });
             question(
                 caller,
-                Question::GetAttr { inode, settled, read_only, committed_only, with_small, on_chains, need },
+                Question::GetAttr {
+                    inode,
+                    settled,
+                    read_only,
+                    committed_only,
+                    has_synced,
+                    with_small,
+                    on_chains,
+                    need,
+                },
             )
         }
         method::READ_DIR => {

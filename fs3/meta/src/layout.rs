@@ -108,6 +108,14 @@ impl ClusterLayout {
             chains: chains.iter().cycle().skip(first).take(count).copied().collect(),
         })
     }
+
+    /// A layout for the new data of an emptied file, if its `old` one has chains that new files avoid.
+    pub(crate) fn improve(&self, data: DataId, old: &FileLayout) -> Option<FileLayout> {
+        if old.chains.iter().all(|chain| self.stripe_chains.contains(chain)) {
+            return None;
+        }
+        self.place(data, &FileLayout { stripe: old.chains.len() as u32, ..old.clone() }).ok()
+    }
 }
 
 #[cfg(test)]

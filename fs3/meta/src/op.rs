@@ -7,6 +7,7 @@ use crate::clock::stamp;
 use crate::error::MetaError;
 use crate::history::{Table, TableCache};
 use crate::ids::restore_boundary;
+use crate::layout::ClusterLayout;
 use crate::lease::recalls::{Claim, Liveness};
 use crate::ops::snapshot::preserve;
 use crate::ops::{acl, coding, reclaim, restored, sharing};
@@ -59,6 +60,8 @@ pub(crate) struct Op<'a> {
     pub(crate) told_small: Option<wire::Small>,
     /// An unused data id, for an operation that empties a file.
     pub(crate) spare_data: DataId,
+    /// The chains for the new data of that file.
+    pub(crate) cluster: Option<Arc<ClusterLayout>>,
     /// What the operation adds to the totals.
     pub(crate) usage: Tally,
     /// Whether it put something into the garbage queue.
@@ -106,6 +109,7 @@ impl<'a> Op<'a> {
             version_floor: None,
             told_small: None,
             spare_data: DataId(0),
+            cluster: None,
             now: stamp(tick),
             began: stamp(tick),
             ctime: stamp(tick),

@@ -76,12 +76,21 @@ impl Vfs {
 
     /// The attributes of a path. Follows symbolic links.
     pub async fn metadata(&self, path: impl AsRef<Path>) -> Result<Metadata> {
-        Ok((&self.inode(path, true).await?).into())
+        self.stat(path.as_ref(), true).await
     }
 
     /// As [`Vfs::metadata`], but a final symbolic link is not followed.
     pub async fn symlink_metadata(&self, path: impl AsRef<Path>) -> Result<Metadata> {
-        Ok((&self.inode(path, false).await?).into())
+        self.stat(path.as_ref(), false).await
+    }
+
+    async fn stat(&self, path: &Path, follow: bool) -> Result<Metadata> {
+        let mut inode = self.inode(path, follow).await?;
+        // A lookup does not wait for a writer that cannot reach its storage servers.
+        if inode.shared {
+            inode = self.client.getattr(inode.inode_id).await.context("stat", path)?;
+        }
+        Ok((&inode).into())
     }
 
     /// The entries of a directory, without `.` and `..`.
@@ -91,7 +100,8 @@ impl Vfs {
             let directory = self.client.resolve_directory(&self.who, bytes(path)).await?.inode_id;
             let mut entries = Vec::new();
             for entry in self.client.list_inode(&self.who, directory).await? {
-                let inode = match entry.inode {
+                // A listing lacks the buffered writes of other clients.
+                let inode = match entry.inode.filter(|inode| !inode.shared) {
                     Some(inode) => Some(inode),
                     None => {
                         let found = self.client.lookup(&self.who, directory, &entry.name).await;

@@ -34,6 +34,8 @@ pub(crate) struct State {
     pub(crate) shares: Arc<Shares>,
     /// How often shared data have become the file's own. Each time adds one to its truncate version.
     pub(crate) adoptions: u64,
+    /// Whether other clients had the file open for writing when this one last asked to write.
+    pub(crate) has_other_writers: bool,
     /// The placement of the erasure-coded shares.
     pub(crate) codings: Arc<Codings>,
     /// Decoded from `attr`.
@@ -160,6 +162,7 @@ impl State {
             codings: codings_of(attr, &shares)?.into(),
             shares: shares.into(),
             adoptions: 0,
+            has_other_writers: false,
             hole_map: hole_map(attr),
             filled: Filled::default(),
             lease: Lease::default(),

@@ -38,6 +38,11 @@ pub trait Cache: Send + Sync + 'static {
         Box::pin(async {})
     }
 
+    /// Drops the pages of `inode` that programs may change, because another writer has synced.
+    fn drop_mapped_pages(&self, _inode: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     /// The path under which programs know a directory, for messages. It must not call the client.
     fn path(&self, _directory: u64) -> Option<PathBuf> {
         None
@@ -232,10 +237,13 @@ impl Leases {
         self.cache.get()?.path(directory)
     }
 
-    /// As [`Cache::flush`].
-    pub(crate) async fn flush_cache(&self, inode: u64) {
+    /// Passes a request for a flush on to the cache above this client.
+    pub(crate) async fn flush_cache(&self, recall: &Recall) {
         if let Some(cache) = self.cache.get() {
-            cache.flush(inode).await;
+            cache.flush(recall.inode_id).await;
+            if recall.has_synced {
+                cache.drop_mapped_pages(recall.inode_id).await;
+            }
         }
     }
 

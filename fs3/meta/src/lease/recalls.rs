@@ -28,7 +28,7 @@ const POLL_TIME: Duration = Duration::from_secs(1);
 /// client retries instead of failing.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Readers stop waiting for a client that has not flushed after this long, because its storage is not
+/// Lookups stop waiting for a client that has not flushed after this long, because its storage is not
 /// responding.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -410,18 +410,26 @@ impl Recaller {
             .any(|(since, recall)| of_file(recall) && since.elapsed() >= STALL_TIMEOUT)
     }
 
-    /// Makes other clients flush their writes to these files, and their deferred changes in these directories. Clients
-    /// that are stalled on a file are skipped, so that a `stat` does not hang because another node's storage is not
-    /// responding. None is skipped for a delegation, or for a caller that `may_write`, whose writes a late flush could undo.
-    /// Returns false if the caller must retry.
-    pub(crate) async fn flush_writers(&self, writers: &[(ClientId, wire::Inode)], may_write: bool) -> bool {
+    /// Makes other clients flush their writes to these files, and their deferred changes in these directories. If the
+    /// caller `has_synced`, they also drop their mapped pages. Returns false if the caller must retry. Unless it
+    /// `skips_stalled` writers of files, it must retry until those have flushed.
+    pub(crate) async fn flush_writers(
+        &self,
+        writers: &[(ClientId, wire::Inode)],
+        skips_stalled: bool,
+        has_synced: bool,
+    ) -> bool {
         let is_directory = |inode: &wire::Inode| inode.kind() == wire::InodeKind::Directory;
         let pending = |(client, inode): &(ClientId, wire::Inode)| {
             let pending = PendingRecall { client: *client, inode: InodeId(inode.inode_id), writes: true };
-            (may_write || is_directory(inode) || !self.is_stalled(&pending)).then_some(pending)
+            (is_directory(inode) || !self.is_stalled(&pending)).then_some(pending)
         };
         let to_recall: Vec<PendingRecall> = writers.iter().filter_map(pending).collect();
-        let look = wire::Recall { look: true, ..Default::default() };
+        // Each retry of each waiting program would otherwise add a recall to the stalled client's queue.
+        if to_recall.len() < writers.len() && !skips_stalled {
+            return false;
+        }
+        let look = wire::Recall { look: true, has_synced, ..Default::default() };
         self.recall_and_wait(&to_recall, &look, &HashMap::new()).await.is_some_and(|unacknowledged| {
             !writers
                 .iter()

@@ -291,6 +291,7 @@ impl Meta {
     ) -> Result<Answer, MetaError> {
         (op.has_others, op.takes_small) = (inputs.has_others, inputs.takes_small);
         op.spare_data = inputs.fresh.data;
+        op.cluster = change.empties_file().then(|| inputs.layout.clone());
         access::check_change(op, change)?;
         if let Some(Err(error)) = &inputs.barrier {
             return Err(error.clone());

@@ -99,8 +99,11 @@ impl Meta {
                 let holders = writers.iter().filter(|(_, inode)| inode.kind() == wire::InodeKind::Directory);
                 lookups.extend(holders.map(|(holder, _)| self.readers.begin_lookup(*holder)));
             }
-            let may_write = matches!(question, Question::GetAttr { settled: true, read_only: false, .. });
-            if !self.recaller.flush_writers(&writers, may_write).await {
+            let has_synced = matches!(question, Question::GetAttr { has_synced: true, .. });
+            // A waiting lookup would block its whole directory in the kernel. Its attributes have no lease, so a program
+            // that needs them asks again.
+            let skips_stalled = has_synced || matches!(question, Question::Lookup { .. });
+            if !self.recaller.flush_writers(&writers, skips_stalled, has_synced).await {
                 let why = "another node is still flushing its writes to this file: try again";
                 return Err(MetaError::Unavailable(why.into()));
             }

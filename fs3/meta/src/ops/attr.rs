@@ -162,6 +162,9 @@ pub(crate) fn replace_data(op: &mut Op<'_>, inode: &mut InodeRecord) -> Result<(
             (op.spare_data, Generation(0))
         }
     };
+    if let Some(layout) = op.cluster.as_ref().and_then(|cluster| cluster.improve(inode.data, &inode.layout)) {
+        inode.layout = layout;
+    }
     op.count_bytes(inode, 0)?;
     inode.length = 0;
     inode.set_holes(false);

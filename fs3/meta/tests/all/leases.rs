@@ -10,7 +10,7 @@ use fs3_meta::clock::WallClock;
 use fs3_meta::layout::ClusterLayout;
 use fs3_meta::{Meta, MetaError};
 use prost::Message;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::AbortHandle;
@@ -22,6 +22,8 @@ struct Client {
     meta: Arc<Meta>,
     sequence: AtomicU64,
     recalls: Arc<Mutex<Vec<Recall>>>,
+    /// It keeps polling, but acknowledges nothing.
+    is_stalled: Arc<AtomicBool>,
     watcher: AbortHandle,
 }
 
@@ -51,6 +53,8 @@ impl Client {
                 .await
                 .unwrap();
         let (recalled, server, instance) = (recalls.clone(), meta.clone(), first.instance);
+        let is_stalled = Arc::new(AtomicBool::new(false));
+        let skips_replies = is_stalled.clone();
         let watcher = tokio::spawn(async move {
             let mut received = instance;
             loop {
@@ -60,11 +64,21 @@ impl Client {
                 let ids: Vec<u64> = reply.recalls.iter().map(|recall| recall.id).collect();
                 received = received.max(ids.iter().copied().max().unwrap_or(0));
                 recalled.lock().unwrap().extend(reply.recalls);
+                if skips_replies.load(Ordering::Relaxed) {
+                    continue;
+                }
                 let done = RecalledRequest { open: Vec::new(), caller: caller(id, 0), ids };
                 let _: RecalledReply = call(&server, method::RECALLED, &done).await.unwrap();
             }
         });
-        Self { id, meta: meta.clone(), sequence: AtomicU64::new(1), recalls, watcher: watcher.abort_handle() }
+        Self {
+            id,
+            meta: meta.clone(),
+            sequence: AtomicU64::new(1),
+            recalls,
+            is_stalled,
+            watcher: watcher.abort_handle(),
+        }
     }
 
     fn next(&self) -> Option<Caller> {
@@ -405,6 +419,22 @@ async fn readers_of_a_file_add_no_work_to_each_other_and_hide_no_dead_writer() {
         GetAttrRequest { caller: caller(2, 0), inode_id: file, settled: true, ..Default::default() };
     let settled = call::<InodeReply>(&meta, method::GET_ATTR, &request).await.unwrap().inode.unwrap();
     assert!(settled.truncate_version > opened.truncate_version, "the writer was not fenced");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_lookup_passes_a_writer_that_cannot_flush() {
+    let meta = crate::common::node::server().await;
+    let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
+    let inode_id = a.create("f", true).await.inode.unwrap().inode_id;
+    a.is_stalled.store(true, Ordering::Relaxed);
+    while b.lookup("f").await.is_err() {}
+    let found = b.lookup("f").await.unwrap();
+    assert!(found.shared && found.lease_ms == 0);
+    let stat = GetAttrRequest { caller: caller(2, 0), inode_id, ..Default::default() };
+    for request in [stat.clone(), GetAttrRequest { settled: true, read_only: true, ..stat }] {
+        let error = call::<InodeReply>(&meta, method::GET_ATTR, &request).await.unwrap_err();
+        assert!(error.kind().is_retryable(), "{error}");
+    }
 }
 
 #[tokio::test]

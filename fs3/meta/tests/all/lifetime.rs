@@ -9,6 +9,7 @@ use firefly_store::{Kv, MemKv};
 use firefly_types::{ClientId, DataId, ErrorKind, Generation, SessionEpoch};
 use fs3_meta::clock::Clock;
 use fs3_meta::garbage::{ChunkRemover, Pass};
+use fs3_meta::layout::ClusterLayout;
 use fs3_meta::schema::{FileLayout, GarbageRecord, keys};
 use fs3_meta::{BRIEF, Meta, MetaError};
 use futures::future::BoxFuture;
@@ -264,6 +265,19 @@ async fn opening_with_truncate_gives_new_data_and_discards_the_old() {
     assert_eq!(garbage(kv.as_ref()), BTreeSet::from([(file.data_id, 0)]));
     assert_eq!(two.close(&meta, file.inode_id, late, Some(9999)).await.unwrap().length, 0);
     assert_eq!(one.close(&meta, file.inode_id, reply.session, Some(5)).await.unwrap().length, 5);
+}
+
+#[tokio::test]
+async fn an_emptied_file_leaves_the_chains_that_new_files_avoid() {
+    let (kv, meta) = in_memory().await;
+    let (live, mut client) = (Live(meta.clone()), Client::root());
+    let (file, session) = open_file(&live, &mut client, b"f").await;
+    client.close(&live, file.inode_id, session, Some(3 << 20)).await.unwrap();
+    meta.set_layout(ClusterLayout { chunk_bytes: 1 << 20, stripe_chains: vec![2], ..Default::default() });
+    assert_eq!(client.setattr(&live, cut(file.inode_id, 3 << 20)).await.unwrap().layout, file.layout);
+    let emptied = client.setattr(&live, cut(file.inode_id, 0)).await.unwrap();
+    assert_eq!(emptied.layout.unwrap().chains, [2]);
+    assert_eq!(asked_chains(kv.as_ref())[&file.data_id], 3, "the old data are removed from the old chains");
 }
 
 #[tokio::test]

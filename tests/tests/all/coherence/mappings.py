@@ -87,6 +87,35 @@ def replaced_contents(here, there):
     assert read(f"{there}/file") == b"new"
 
 
+def truncation_by_path(here, there):
+    """Dirty pages do not bring back what a truncation without an open file has removed."""
+    create(f"{here}/file", b"o" * 8 * PAGE)
+    with mapped(f"{here}/file") as old:
+        old[::PAGE] = b"n" * 8
+        for length in 0, 8 * PAGE:
+            os.truncate(f"{there}/file", length)
+        old.flush()
+    assert read(f"{there}/file") == bytes(8 * PAGE)
+
+
+def turns_with_a_sync(here, there):
+    """Each turn writes values that the second node's pages still have from before the last one."""
+    size = 2 << 20
+    create(f"{here}/file", bytes(size))
+    with mapped(f"{here}/file") as first, mapped(f"{there}/file") as second, open(f"{here}/file", "r+b", 0) as file:
+        for turn in range(4):
+            assert second[:] == bytes(size)
+            if turn % 2:
+                first[:] = b"\1" * size
+                first.flush()
+            else:
+                os.pwrite(file.fileno(), b"\1" * size, 0)
+                os.fsync(file.fileno())
+            second[:] = bytes(size)
+            second.flush()
+            assert os.pread(file.fileno(), size, 0) == bytes(size), f"turn {turn}"
+
+
 def same_bytes(here, there):
     """Nodes that change the same byte without a lock get an error."""
     create(f"{here}/file", bytes(PAGE))

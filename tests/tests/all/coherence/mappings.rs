@@ -8,12 +8,12 @@ fn run(name: &str) {
 
 #[test]
 fn writes_to_different_bytes_of_a_page_all_survive() {
-    ["different_bytes", "second_writer", "replaced_contents"].into_iter().for_each(run);
+    ["different_bytes", "second_writer", "replaced_contents", "truncation_by_path"].into_iter().for_each(run);
 }
 
 #[test]
-fn writes_to_the_same_bytes_need_a_lock() {
-    ["counter_under_a_lock", "same_bytes"].into_iter().for_each(run);
+fn writes_to_the_same_bytes_need_a_lock_or_a_sync() {
+    ["counter_under_a_lock", "turns_with_a_sync", "same_bytes"].into_iter().for_each(run);
 }
 
 #[test]
