@@ -101,6 +101,11 @@ fn a_tree_survives_a_round_trip_and_resuming_copies_only_changes() {
     assert_same_tree(&source, &back);
     assert_eq!(transfer(&cluster, &["put", "-rT", from, "/tree"])["files"], 301);
 
+    // As with `cp`, a final dot stands for the contents.
+    transfer(&cluster, &["put", "-r", &format!("{from}/d1/."), "/tree/d2"]);
+    transfer(&cluster, &["get", "-r", "/tree/d2/./", &format!("{to}/d3")]);
+    assert_eq!(fs::read(back.join("d3/sub/f1")).unwrap(), contents(1000, 997));
+
     cluster.ff(&["fs", "put", from, "/other"]).fails(1, "use -r");
     cluster.ff(&["fs", "put", "-rT", from, "/tree/d1/sub/f1"]).fails(1, "not a directory");
     cluster.ff(&["fs", "put", &format!("{from}/d1/sub/f1"), "/absent/"]).fails(1, "not a directory");

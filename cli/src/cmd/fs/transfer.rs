@@ -3,7 +3,7 @@
 use super::paths::{Role, each, resolve_paths};
 use super::{print, with_fs};
 use crate::cmd::progress::progress_bar;
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use firefly_console::plural;
 use firefly_context::{Global, Usage};
 use firefly_types::ByteSize;
@@ -110,19 +110,13 @@ async fn request(
                 to.display()
             );
         }
-        let name = match source.file_name().and(given.file_name()) {
-            Some(name) => name.to_owned(),
-            // `.`, `..` or `/`.
-            None if is_put => {
-                let path =
-                    source.canonicalize().with_context(|| format!("cannot read {}", source.display()))?;
-                path.file_name().unwrap_or_default().to_owned()
-            }
-            None => Default::default(),
-        };
+        // A path that ends in `.` or `..` stands for the directory's contents. `Path` would skip a final dot.
+        let last = given.as_os_str().as_bytes().rsplit(|byte| *byte == b'/').find(|part| !part.is_empty());
+        let name =
+            source.file_name().and(given.file_name()).filter(|_| last != Some(b".")).unwrap_or_default();
         // The interrupted run may have created the destination, which changes the meaning of the same arguments.
         if options.resume && is_tree && into && sources.len() == 1 && !name.is_empty() {
-            let inner = to.join(&name);
+            let inner = to.join(name);
             if !has_slash || !is_directory(fs, &inner, !is_put).await? {
                 bail!(Usage(format!(
                     "cannot resume: the copy may be {} or {}; pass -T and name it as the destination",
