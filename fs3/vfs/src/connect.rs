@@ -4,6 +4,7 @@ use crate::{Error, Result, Vfs};
 use anyhow::Context as _;
 use firefly_context::{Context, Global};
 use firefly_net::{Client, Fabric, NetOptions, Traffic, Transport};
+use firefly_types::Span;
 use firefly_types::attempts::ID_VARIABLE;
 use fs3_client::fencing::{self, LocalAttempts};
 use fs3_client::transport;
@@ -47,10 +48,10 @@ fn requested_timeout() -> anyhow::Result<Option<Duration>> {
     let Some(text) = std::env::var("FIREFLY_FS_TIMEOUT").ok().filter(|text| !text.is_empty()) else {
         return Ok(None);
     };
-    let seconds = text.trim().parse().ok().with_context(|| {
-        format!("FIREFLY_FS_TIMEOUT is {text:?}: set it to a whole number of seconds, or to 0 for no limit")
+    let Span(timeout) = Span::parse_or_seconds(text.trim()).ok().with_context(|| {
+        format!("FIREFLY_FS_TIMEOUT is {text:?}: set it to a duration such as 30s, or to 0 for no limit")
     })?;
-    Ok(Some(if seconds == 0 { Duration::MAX } else { Duration::from_secs(seconds) }))
+    Ok(Some(if timeout.is_zero() { Duration::MAX } else { timeout }))
 }
 
 impl Vfs {
