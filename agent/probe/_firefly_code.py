@@ -91,7 +91,12 @@ class _Snapshot:
             return None
         loader: Any = spec.loader
         execute = loader.exec_module
-        loader.exec_module = lambda module: (execute(module), self._guard_poetry(module.EditableBuilder))
+
+        def execute_and_guard(module: Any) -> None:
+            execute(module)
+            self._guard_poetry(module.EditableBuilder)
+
+        loader.exec_module = execute_and_guard
         return spec
 
     def refusal(self, prefix: str) -> str | None:
