@@ -26,9 +26,7 @@ fn a_job_inherits_the_environment_and_its_credentials_are_secret() {
 
     let local = run("ff run sh -c 'echo $RANK ${HOSTNAME-} ${TORCHELASTIC_USE_AGENT_STORE-}'");
     assert_eq!(local.ok(), "0\n");
-    let invalid = run("LATIN=$'\\xe4' ff run true");
-    assert!(invalid.code == 0 && invalid.err.contains("cannot pass the variable LATIN"), "{invalid:?}");
-    run("LATIN=$'\\xe4' ff run -e LATIN true").fails(2, "not valid UTF-8");
+    assert_eq!(run("LATIN=$'\\xe4' ff run -e LATIN sh -c 'printenv LATIN | od -An -tx1'").ok(), " e4 0a\n");
     run("x=$(printf %0100000d 0); A=$x B=$x C=1$x ff run true")
         .fails(2, "unset \"C\", which has 100001 bytes");
 }

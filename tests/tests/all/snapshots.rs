@@ -144,7 +144,9 @@ fn uv_in_a_snapshot_leaves_the_original_environment_alone() {
     let sh = |text: &str| script(&cluster, &mount.join("pkg"), &format!("{tools}; {text}"));
     sh("uv venv -q ../other; mkdir -p .pixi/envs; echo .pixi >> .gitignore").ok();
     let other = format!("unset UV_PYTHON; . {}/other/bin/activate;", mount.display());
-    for command in ["unset UV_PYTHON; uv pip install -qe .", &format!("{other} uv sync --active")] {
+    for command in
+        ["unset UV_PYTHON; uv pip install -qe .", &format!("{other} unset UV_PROJECT; uv sync --active")]
+    {
         sh(&format!("ff run --snapshot -- sh -c '{command}'"))
             .fails(126, "cannot install the job's code snapshot");
     }
