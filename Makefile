@@ -210,7 +210,7 @@ upgrade: setup-build ## Rolling upgrade from the previous release, and rollback,
 
 .PHONY: page-test
 page-test: setup-build ## The web page in Chromium: work, accessibility, the first view of a large site
-	@deploy/setup.sh page
+	@deploy/setup.sh page torch checks trainers
 	tests/page/run.sh
 
 .PHONY: rdma

@@ -1,6 +1,7 @@
 // Browser tests that each action has the effect that it names, as the commands report it.
 
 import assert from "node:assert/strict";
+import { mkdirSync, writeFileSync } from "node:fs";
 
 /** A log of 3,000 lines, which gets 7,000 more once the file `go` exists. */
 const LONG_LOG = (go) => `seq 3000; until [ -e ${go} ]; do sleep 0.1; done; for i in 3 4 5 6 7 8 9; do seq \${i}001 $((i+1))000; sleep 0.3; done`;
@@ -26,6 +27,22 @@ export async function actions(page, run, state) {
   assert.equal(await page.locator("h1 .quiet").innerText(), first);
   run("job", "stop", "twice");
 
+  await steering(page, run, address);
+  await draining(page, run, address);
+  await searching(page, run, address, state);
+
+  // A job with a code snapshot names the command that reruns it.
+  mkdirSync(`${state}/code`);
+  writeFileSync(`${state}/code/train.sh`, "true");
+  const copied = run("job", "submit", "--hold", "--snapshot", "-w", `${state}/code`, "--", "sh", "train.sh");
+  run("job", "stop", copied);
+  await page.goto(`${address}/jobs/${copied}`);
+  const rerun = await page.locator(".title code").innerText();
+  assert.equal(await page.getByRole("button", { name: "Run again" }).count(), 0);
+  const copy = run(...rerun.split(" ").slice(1));
+  assert.notEqual(run.json("job", "status", copy).snapshot, run.json("job", "status", copied).snapshot);
+  run("job", "stop", "--wait", copy);
+
   // A time in the dialog schedules maintenance, also on a cordoned node.
   await page.goto(`${address}/nodes`);
   for (const [button, year] of [["Cordon or drain … n2", 2040], ["Maintenance … n2", 2041]]) {
@@ -38,7 +55,7 @@ export async function actions(page, run, state) {
     await page.getByRole("heading", { name: "Maintenance" }).waitFor({ state: "detached" });
     run("node", year === 2040 ? "cordon" : "uncordon", "n2");
   }
-  await page.goto(`${address}/audit`);
+  await page.goto(`${address}/audit?about=n2`);
   await page.getByRole("row").filter({ hasText: /drop maintenance.*n2 from 2040-06-1\d.* until 2040/ }).waitFor();
 
   // Earlier lines continue without a gap after the oldest ones were dropped.
@@ -65,4 +82,61 @@ export async function actions(page, run, state) {
   await other.getByRole("button", { name: "Log out" }).waitFor();
   assert.doesNotMatch(other.url(), /fft_/);
   await Promise.all([one, other].map((each) => each.context().close()));
+}
+
+/** Suspend, Priority, Resume and Hold. */
+async function steering(page, run, address) {
+  const script = 'until [ -e "$FIREFLY_CONTROL/suspend" ]; do sleep 0.1; done; exit 85';
+  const job = run("job", "submit", "--name", "steered", "--suspendable", "--preempt-signal", "none", "--", "sh", "-c", script);
+  const click = async (name, state) => {
+    await page.getByRole("button", { name }).click();
+    await page.locator(`.title .${state}`).waitFor();
+    assert.equal(run.json("job", "status", job).state, state);
+  };
+  await page.goto(`${address}/jobs/${job}`);
+  await click("Suspend", "held");
+  await page.getByRole("button", { name: "Priority …" }).click();
+  await page.getByLabel("Priority (higher runs first)").fill("7");
+  await page.getByLabel("Reason").fill("not urgent");
+  await Promise.all([page.waitForResponse(/priority$/), page.keyboard.press("Enter")]);
+  assert.deepEqual([run.json("job", "status", job).priority, run.json("audit", job)[0].detail], [7, "7: not urgent"]);
+  const blocker = run("job", "submit", "-n", "2", "--", "sleep", "600");
+  await click("Resume", "pending");
+  await click("Hold", "held");
+  run("job", "stop", "--wait", job, blocker);
+}
+
+/** Cordon, Drain and Uncordon, on a phone. */
+async function draining(page, run, address) {
+  const desktop = page.viewportSize();
+  await page.setViewportSize({ width: 390, height: 844 });
+  await page.goto(`${address}/nodes`);
+  const state = () => run.json("node", "ls")[1].state;
+  for (const action of ["Cordon", "Drain"]) {
+    await page.getByRole("button", { name: "Cordon or drain … n2" }).click();
+    const [dialog, cancel] = await Promise.all([page.getByRole("dialog"), page.getByRole("button", { name: "Cancel", exact: true })].map((it) => it.boundingBox()));
+    assert(dialog.x >= 0 && cancel.x >= dialog.x && cancel.x + cancel.width <= 390 && cancel.y + cancel.height <= 844, "Cancel is cut off");
+    await page.getByLabel(`${action}:`).check();
+    await page.getByRole("button", { name: "Apply" }).click();
+    const uncordon = page.getByRole("button", { name: "Uncordon: n2" });
+    await uncordon.waitFor();
+    assert.deepEqual([state(), run.json("audit", "n2")[0].did], ["cordoned", action.toLowerCase()]);
+    await uncordon.click();
+    await uncordon.waitFor({ state: "detached" });
+    assert.equal(state(), "ready");
+  }
+  await page.setViewportSize(desktop);
+}
+
+/** A search shows a match far into a line, and counts new matches. */
+async function searching(page, run, address, state) {
+  const script = `printf '%09000d needle %09000d\\n' 0 0; until [ -e ${state}/more ]; do sleep 0.1; done; echo needle`;
+  const job = run("job", "submit", "--", "sh", "-c", script);
+  await page.goto(`${address}/jobs/${job}`);
+  await page.getByLabel("Search the output").fill("NEEDLE");
+  await page.getByRole("log").locator("mark").waitFor();
+  await page.getByText("1 line found").waitFor();
+  writeFileSync(`${state}/more`, "");
+  await page.getByText("2 lines found").waitFor();
+  run("job", "wait", job);
 }

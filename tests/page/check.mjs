@@ -7,14 +7,18 @@
 // of a large cluster, on which the first load of each page is timed.
 
 import assert from "node:assert/strict";
-import { execFileSync, spawn } from "node:child_process";
+import { execFileSync } from "node:child_process";
 import { existsSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { delimiter, join } from "node:path";
 import { actions } from "./actions.mjs";
+import { failover } from "./failover.mjs";
+import { figures } from "./figures.mjs";
 import { incidents } from "./incidents.mjs";
+import { order } from "./order.mjs";
 import { sweep } from "./sweep.mjs";
 import { scores } from "./scores.mjs";
+import { trainers } from "./trainers.mjs";
 import { watch } from "./watch.mjs";
 
 const [, , ff, state, screenshots, largeSite] = process.argv;
@@ -26,7 +30,13 @@ const places = (process.env.PATH ?? "").split(delimiter).flatMap((dir) => browse
 const program = process.env.CHROMIUM ?? places.find((file) => existsSync(file));
 assert(program, "chromium was not found: deploy/setup.sh page installs it");
 
-const run = (...args) => execFileSync(ff, ["--state", state, ...args], { encoding: "utf8", stdio: ["ignore", "pipe", "inherit"] }).trim();
+/** Calls `ff` on the cluster in a directory. `json` parses the output, and `as` acts with a user's token. */
+function command(directory, variables = {}) {
+  const options = { encoding: "utf8", stdio: ["ignore", "pipe", "inherit"], env: { ...process.env, FIREFLY_STATE: directory, ...variables } };
+  const call = (...args) => execFileSync(ff, args, options).trim();
+  return Object.assign(call, { json: (...args) => JSON.parse(call("--json", ...args)), as: (token) => command(directory, { FIREFLY_TOKEN: token }) });
+}
+const run = command(state);
 const VIEWS = {
   light: { colorScheme: "light", viewport: { width: 1280, height: 860 } },
   dark: { colorScheme: "dark", viewport: { width: 1280, height: 860 } },
@@ -139,18 +149,12 @@ async function work() {
   await page.locator(".title .stopped").waitFor();
 
   const jobPaths = [...await watch(page, run, state), ...await incidents(page, run), ...await sweep(page, run)];
-  await actions(page, run, state);
+  for (const test of [order, trainers, actions, figures]) await test(page, run, state);
 
-  // Reorder the user's own jobs in the queue.
+  // A full queue, for the following checks.
   for (const name of ["first", "second", "third"]) run("job", "submit", "-n", "2", "--exclusive", "--name", name, "--", "sleep", "600");
-  run("job", "submit", "--hold", "--name", "held", "--", "true");
-  await page.getByRole("link", { name: "Queue", exact: true }).click();
-  await page.getByRole("button", { name: /Move third .* up/ }).click();
-  await page.waitForFunction(() => document.querySelector("tbody .name")?.textContent === "third");
-  await page.getByRole("link", { name: "held" }).click();
-  await page.getByRole("button", { name: "Resume" }).click();
-  await page.locator(".title .held").waitFor({ state: "detached" });
   await page.getByRole("link", { name: "Audit log" }).click();
+  await page.getByRole("searchbox").fill("j1");
   await page.getByRole("cell", { name: "seen enough" }).first().waitFor();
   assert.equal(await page.evaluate(() => document.title), "Audit log · Firefly");
 
@@ -237,16 +241,23 @@ async function measure(link) {
   }
 }
 
+async function withCluster(call, options, test) {
+  call("up", "--port-base", "0", ...options);
+  try {
+    await test(call);
+  } finally {
+    call("down");
+  }
+}
+
 try {
   if (largeSite) {
     await measure(largeSite);
   } else {
-    run("up", "--port-base", "0");
-    try {
-      await work();
-    } finally {
-      run("down");
-    }
+    const replicated = `${state}-replicated`;
+    const openWith = async (options) => open(await browser.newContext({ ...VIEWS.light, ...options }));
+    await withCluster(command(replicated), ["--control", "3"], (call) => failover(openWith, call, replicated));
+    await withCluster(run, [], work);
   }
 } finally {
   await browser.close();

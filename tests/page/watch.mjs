@@ -7,6 +7,7 @@ import { createServer } from "node:http";
 import { hostname } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
+import { fact } from "./shown.mjs";
 
 const TRAINER = fileURLToPath(new URL("trainer.py", import.meta.url));
 
@@ -35,8 +36,6 @@ export async function watch(page, run, directory) {
   await otherPorts(page);
   return [...["charts", "timeline", "details"].map((tab) => `/jobs/${first}?tab=${tab}`), `/compare?jobs=${first}+${second}`];
 }
-
-const fact = (page, name) => page.locator(".facts div").filter({ has: page.getByText(name, { exact: true }) }).locator("dd");
 
 async function header(page, outputFile) {
   await fact(page, "Hosts").getByText(hostname()).waitFor();
