@@ -50,9 +50,10 @@ fn script_of(shell: Process) -> String {
         }
         String::from_utf8_lossy(&bytes).replace('\0', "\n")
     };
-    // dash and Bash keep their scripts at these descriptors.
-    let texts = ["cmdline", "fd/10", "fd/255"].map(|name| read(&format!("/proc/{}/{name}", shell.pid)));
-    texts.join("\n")
+    // dash keeps its script at the first free descriptor from 10 on, and Bash at the last one up to 255.
+    let names =
+        (10..20).chain(250..256).map(|descriptor| format!("fd/{descriptor}")).chain(["cmdline".to_owned()]);
+    Vec::from_iter(names.map(|name| read(&format!("/proc/{}/{name}", shell.pid)))).join("\n")
 }
 
 /// Whether each trap for SIGTERM, or the function that it calls, has an `exit`. `None` if the text has no such trap.

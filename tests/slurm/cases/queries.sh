@@ -172,7 +172,7 @@ status sstat -nP -j "$J.0" -o JobID
 
 #### scontrol-show-running-job
 sleeper -J name -N2 -t 10 --comment text
-scontrol show job "$J" | fields JobId JobName UserId JobState Reason Partition TimeLimit NodeList BatchHost NumNodes NumCPUs \
+scontrol show job "$J" | fields JobId JobName UserId JobState Reason Partition TimeLimit NodeList BatchHost NumNodes \
     NumTasks Restarts Requeue WorkDir Comment StartTime EndTime
 
 #### scontrol-show-job-files
