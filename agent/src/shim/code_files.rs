@@ -60,7 +60,9 @@ fn of_script(text: &str) -> Vec<String> {
         written.extend(words(targets).next().map(file_name));
         let words = Vec::from_iter(words(command));
         match words[..] {
-            ["cp" | "mv" | "ln" | "sed" | "tee" | "rsync", .., target] => written.extend([file_name(target)]),
+            ["cp" | "mv" | "ln" | "tee" | "rsync", .., target] | ["sed", "-i", .., target] => {
+                written.extend([file_name(target)])
+            }
             ["cd", directory] if !directory.contains('$') => directories.push(directory),
             ["make", ..] => read.push("Makefile".into()),
             _ => {}

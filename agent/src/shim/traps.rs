@@ -68,7 +68,8 @@ fn trap_exits(text: &str) -> Option<bool> {
         let end = ["\n}", "; }", ";}"].iter().filter_map(|end| rest.find(end)).min()?;
         (!name.is_empty()).then_some(&rest[..end])
     };
-    let results = text.split("trap ").skip(1).filter_map(|rest| {
+    let results = text.match_indices("trap ").filter_map(|(at, command)| {
+        let rest = &text[at + command.len()..];
         let quote = rest.chars().next().filter(|c| ['\'', '"'].contains(c));
         let (action, rest) =
             rest.strip_prefix(['\'', '"']).unwrap_or(rest).split_once(quote.unwrap_or(' '))?;
