@@ -5,7 +5,8 @@ from scale_scripts import outcomes
 
 # Script 306 computes its first step twice, and must update BatchNorm's statistics only once.
 # In 487, a constant factor looks like a share of the samples for one step.
-FAST = [*range(9), 306, 487]
+# In 224, the ranks draw the same noise for different numbers of samples.
+FAST = [*range(9), 224, 306, 487]
 
 
 @pytest.mark.parametrize("numbers", [FAST, pytest.param(range(500), marks=pytest.mark.slow)], ids=["few", "all"])

@@ -4,7 +4,7 @@
 
 It counts the CPU time of each rank's main thread in 100 steps, which include one comparison of the replicas. The checks
 include reading and weighing the terms of the loss. The all-reduce of its weights, which every step needs anyway, is
-shown separately. So is the repeated trial, of which the share includes one in 1,000 steps, as in a long run.
+shown separately. So is the repeated trial, of which the share includes one in 2,000 steps, as in a long run.
 """
 
 import argparse
@@ -18,7 +18,7 @@ from common import table, write
 from llama import SAMPLES, model_and_data
 from turns import Ranks, serve
 
-RANKS, FIRST_STEPS, STEPS, TRIAL_INTERVAL = 2, 2, 100, 1000
+RANKS, FIRST_STEPS, STEPS, TRIAL_INTERVAL = 2, 2, 100, 2000
 
 
 class Timer:

@@ -22,9 +22,9 @@ __all__ = ["EqualityChecks"]
 
 # After the first step, the ranks compare their weights and batches once in so many steps.
 _INTERVAL = 100
-# A model may begin to mix samples at any step. The trial takes as long as a small step, so its intervals grow: it runs
+# A model may begin to mix samples at any step. The trial takes as long as two small steps, so its intervals grow: it runs
 # in steps 1, 4, 16 and so on, then once in so many steps, and in the last step of each loop that is not much shorter.
-_MAX_TRIAL_INTERVAL, _LONG_LOOP = 1000, 200
+_MAX_TRIAL_INTERVAL, _LONG_LOOP = 2000, 200
 
 
 class EqualityChecks:

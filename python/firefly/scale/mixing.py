@@ -370,7 +370,9 @@ class Mixing:
                     and not torch.equal(each[0], each[-1])
                     and len((values := each.flatten()[:64]).unique()) > max(2, len(values) / 2)
                 ):
-                    self.noise.add(checksum(each))
+                    # Another rank may have one sample more or less, and then only the first rows are the same.
+                    halves = (rows for rows in (len(each) // 2, (len(each) - 1) // 2) if rows > 2)
+                    self.noise |= {checksum(each[:rows]) for rows in (len(each), *halves)}
 
     def _is_part(self, result: torch.Tensor, operand: torch.Tensor, cuts: bool) -> bool:
         if cuts:

@@ -47,6 +47,8 @@ class Rules:
         """A number for each parameter, which is the same on all ranks."""
         # The largest number of means over selected rows that a loss has had, by their identity.
         self._selections = Counter[tuple[str, int | None]]()
+        # The heads of losses with a single term over all rows. Finding one would add a fifth to the checks' cost.
+        self._heads: dict[str, int | None] = {}
         # The kind of the whole loss, for compiled code, whose graph shows no terms.
         self._compiled: Kind | None = None
         # The `numbers` that the model itself gave to each term in the trial.
@@ -84,12 +86,16 @@ class Rules:
 
     def with_heads(self, terms: Sequence[Term]) -> list[Term]:
         """Adds what identifies the terms if the parts of a batch have different ones."""
+        if len(terms) == 1 and terms[0].name in self._heads:
+            return [replace(terms[0], head=self._heads[terms[0].name])]
         found, partial = [], set()
         for term in terms:
             head, selected, omits = (None, False, False) if term.kind is Kind.CONSTANT else head_of(term.node)
             found.append(replace(term, head=None if head is None else self.parameters.get(head), selected=selected))
             if omits:
                 partial.add(found[-1].identity)
+        if len(found) == 1 and not found[0].selected:
+            self._heads[found[0].name] = found[0].head
         numbers = Counter(term.identity for term in found if term.selected and term.kind is Kind.MEAN)
         self._selections |= Counter({identity: numbers[identity] for identity in partial})
         fewer = {identity for identity, number in numbers.items() if number < self._selections[identity]}
