@@ -1,7 +1,8 @@
 //! All jobs by id.
 //!
 //! Boxed, since a job takes about a kilobyte: a tree of whole jobs would cost a cache miss for each that
-//! a search compares, and every job that comes or goes would move its neighbours.
+//! a search compares, and every job that comes or goes would move its neighbours. A dry run shares the jobs
+//! that it does not change.
 //!
 //! Who asks others to give way looks at all that run in its group, several thousand times a day. What such a look
 //! needs of them is therefore kept side by side as well, see [`Holder`].
@@ -17,11 +18,12 @@ use crate::spec::JobSpec;
 use crate::time::millis;
 use firefly_types::{JobId, Nanos};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The jobs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Jobs {
-    all: BTreeMap<JobId, Box<Job>>,
+    all: BTreeMap<JobId, Arc<Job>>,
     by_user: BTreeMap<String, BTreeSet<JobId>>,
     /// The size of each user's jobs.
     footprints: BTreeMap<String, Footprint>,
@@ -115,7 +117,7 @@ impl Jobs {
             None => _ = self.by_user.insert(job.spec.user.clone(), [job.id].into()),
         }
         let (id, spec) = (job.id, job.spec.clone());
-        self.recount(&spec.user, id, |all| all.insert(id, job));
+        self.recount(&spec.user, id, |all| all.insert(id, job.into()));
     }
 
     /// A copy of some jobs, among them all that hold nodes. It does not list them by user.
@@ -130,7 +132,9 @@ impl Jobs {
         let equal = equal.chain(&self.latest_spec).find(|known| ***known == spec).cloned();
         let spec = equal.unwrap_or_else(|| spec.into());
         self.touched.push(id);
-        self.recount(&spec.user, id, |all| all.get_mut(&id).map(|job| job.spec = spec.clone()));
+        self.recount(&spec.user, id, |all| {
+            all.get_mut(&id).map(|job| Arc::make_mut(job).spec = spec.clone())
+        });
         self.latest_spec = Some(spec);
     }
 
@@ -143,7 +147,7 @@ impl Jobs {
         &mut self,
         user: &str,
         id: JobId,
-        change: impl FnOnce(&mut BTreeMap<JobId, Box<Job>>) -> T,
+        change: impl FnOnce(&mut BTreeMap<JobId, Arc<Job>>) -> T,
     ) -> T {
         // The size of the next job depends on this one.
         let size = |jobs: &Self| {
@@ -189,7 +193,7 @@ impl Jobs {
         )
     }
 
-    pub(crate) fn remove(&mut self, id: &JobId) -> Option<Box<Job>> {
+    pub(crate) fn remove(&mut self, id: &JobId) -> Option<Job> {
         let spec = self.get(id)?.spec.clone();
         let job = self.recount(&spec.user, *id, |all| all.remove(id))?;
         if let Some(group) = self.holders.get_mut(&job.spec.group) {
@@ -201,18 +205,18 @@ impl Jobs {
                 self.by_user.remove(&job.spec.user);
             }
         }
-        Some(job)
+        Some(Arc::unwrap_or_clone(job))
     }
 
     pub(crate) fn get(&self, id: &JobId) -> Option<&Job> {
-        self.all.get(id).map(Box::as_ref)
+        self.all.get(id).map(Arc::as_ref)
     }
 
     pub(crate) fn get_mut(&mut self, id: &JobId) -> Option<&mut Job> {
         if self.touched.last() != Some(id) {
             self.touched.push(*id);
         }
-        self.all.get_mut(id).map(Box::as_mut)
+        self.all.get_mut(id).map(Arc::make_mut)
     }
 
     pub(crate) fn ids(&self) -> impl Iterator<Item = JobId> {
@@ -230,7 +234,7 @@ impl Jobs {
 
     /// Oldest first.
     pub(crate) fn values(&self) -> impl DoubleEndedIterator<Item = &Job> {
-        self.all.values().map(Box::as_ref)
+        self.all.values().map(Arc::as_ref)
     }
 
     /// Those of a user, oldest first.
@@ -240,7 +244,7 @@ impl Jobs {
 
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut Job> {
         self.touched.extend(self.all.keys());
-        self.all.values_mut().map(Box::as_mut)
+        self.all.values_mut().map(Arc::make_mut)
     }
 
     /// Takes what has changed into [`Jobs::holders`].

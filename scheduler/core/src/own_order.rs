@@ -65,6 +65,20 @@ mod tests {
     }
 
     #[test]
+    fn a_move_leaves_a_preempted_job_of_the_same_rank_in_its_place() {
+        let mut b = bench(1, Policy::default());
+        let preempted = b.submit_spec(gang(1, "ann", 0));
+        b.run(preempted);
+        let [a, x, second, c, y, d] = ["ann", "bob", "ann", "ann", "bob", "ann"].map(|user| {
+            b.wait(1);
+            b.submit_spec(JobSpec { time_limit_ms: 48 * HOUR_MS, ..firm(1, user, 0) })
+        });
+        b.step(Event::SetUserRank { job: c, rank: -1 });
+        let forecast = b.core.dry_run(b.now).forecast();
+        assert_eq!(b.core.queue_order("", &forecast, b.now), [x, c, a, second, y, d]);
+    }
+
+    #[test]
     fn a_job_that_cannot_start_does_not_hold_up_those_behind_it() {
         let mut b = bench(2, Policy::default());
         let array = JobSpec { array: 3, array_parallel: 1, user_rank: -1, ..firm(1, "ann", 0) };

@@ -191,7 +191,7 @@ impl Core {
         ruled_out: &mut RuledOut,
     ) -> Option<Candidate> {
         let own = self.queue.class_of(holder).filter(|class| !skip.contains(class))?;
-        let preferred = self.queue.ranked_before(holder, scope, skip, ruled_out);
+        let preferred = self.queue.ranked_before(self.jobs.get(&holder)?, scope, skip, ruled_out);
         let (id, class) = preferred.filter(|_| !planted!(self, UserRankIgnored)).unwrap_or((holder, own));
         Some(Candidate { id, class, holder })
     }

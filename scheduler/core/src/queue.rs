@@ -59,13 +59,12 @@ struct Class {
     time_limit_ms: u64,
     array: Option<JobId>,
     user_rank: i32,
-    /// A job that has exchanged its seniority has a class of its own, because a class is in the order of age.
+    /// A job that has exchanged its seniority and has yet to run. It has a class of its own, because the jobs of a
+    /// class must be in the order of their ids.
     exchanged: Option<JobId>,
-    /// It has given its turn away, and has yet to run.
-    has_yielded: bool,
 }
 
-/// A user and a priority, and whether the jobs have given their turns away.
+/// A user and a priority, and whether the jobs have exchanged their seniority.
 type Peers = (u32, i32, bool);
 
 /// A place in a user's own order: the rank, and then the id.
@@ -77,7 +76,7 @@ pub(crate) type RuledOut = BTreeMap<Peers, OwnKey>;
 impl Class {
     /// Its entry in the user's own order, if this is its first job.
     fn own_key(&self, first: JobId) -> (Peers, OwnKey) {
-        ((self.user, self.priority, self.has_yielded), (self.user_rank, first))
+        ((self.user, self.priority, self.exchanged.is_some()), (self.user_rank, first))
     }
 }
 
@@ -246,8 +245,7 @@ impl Queue {
             time_limit_ms: spec.time_limit_ms,
             array: job.array.map(|(first, _)| first),
             user_rank: spec.user_rank,
-            exchanged: (job.seniority() != job.id).then_some(job.id),
-            has_yielded: job.seniority() > job.id && job.attempts.is_empty(),
+            exchanged: (job.seniority() != job.id && job.attempts.is_empty()).then_some(job.id),
         };
         (class, tail)
     }
@@ -416,16 +414,16 @@ impl Queue {
         firsts.filter_map(next).min()
     }
 
-    /// The first job in `scope` that its user wants to start before `id`, leaving out classes. That is one with a
+    /// The first job in `scope` that its user wants to start before `job`, leaving out classes. That is one with a
     /// lower rank, or an older one of the same rank if an exchange has put it behind.
     pub(crate) fn ranked_before(
         &self,
-        id: JobId,
+        job: &Job,
         scope: &Scope<'_>,
         skip: &BTreeSet<ClassId>,
         ruled_out: &mut RuledOut,
     ) -> Option<(JobId, ClassId)> {
-        let own = &self.classes.get(&self.class_of(id)?)?.class;
+        let own = &self.classes.get(&self.class_of(job.id)?)?.class;
         let is_open = |class: &ClassId| {
             let shape = self.shape_of(*class).filter(|_| !skip.contains(class));
             shape.is_some_and(|shape| match scope {
@@ -433,8 +431,8 @@ impl Queue {
                 Scope::Shapes(shapes) => shapes.contains(&shape),
             })
         };
-        let first = |(has_yielded, before): (bool, JobId)| {
-            let (peers, end) = ((own.user, own.priority, has_yielded), (own.user_rank, before));
+        let first = |(is_exchanged, before): (bool, JobId)| {
+            let (peers, end) = ((own.user, own.priority, is_exchanged), (own.user_rank, before));
             let start = ruled_out.get(&peers).map_or((i32::MIN, JobId(0)), |start| end.min(*start));
             for (&(_, key), class) in self.own_order.range((peers, start)..(peers, end)) {
                 if is_open(class) {
@@ -444,7 +442,8 @@ impl Queue {
             }
             None
         };
-        let bounds = [(false, own.exchanged.unwrap_or(JobId(0))), (true, id)];
+        let advanced = own.exchanged.filter(|id| job.seniority() < *id);
+        let bounds = [(false, advanced.unwrap_or(JobId(0))), (true, job.id)];
         let ((_, job), class) = bounds.into_iter().filter_map(first).min()?;
         Some((job, class))
     }

@@ -104,7 +104,7 @@ impl Core {
                 self.keys.remove(&job.key);
                 owner.clone_from(&job.spec.user);
                 // Usage is recorded in the same transaction as the removal.
-                out.records.extend(self.close_account(*job).into_iter().map(Record::Account));
+                out.records.extend(self.close_account(job).into_iter().map(Record::Account));
             }
             out.dirty_jobs.remove(id);
         }

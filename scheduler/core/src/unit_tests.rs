@@ -211,7 +211,7 @@ fn a_large_job_is_not_starved_by_small_ones_behind_it() {
         [JobState::Starting, JobState::Pending, JobState::Pending]
     );
     let why = b.core.why(small, b.now).join("\n");
-    assert!(why.contains(&format!("{large} (priority 0) has the first claim to free nodes")), "{why}");
+    assert!(why.contains(&format!("free nodes are reserved for {large} (priority 0)")), "{why}");
     let why = b.core.why(large, b.now).join("\n");
     assert!(why.contains("n1: 0 of 2 slots free (used by j1)"), "{why}");
     // Higher priority goes first.

@@ -491,12 +491,12 @@ impl Core {
         lines: &mut Vec<String>,
     ) -> (Binding, Change, Option<Duration>) {
         self.describe_nodes(job, now, lines);
-        if let Some(other) = ahead {
+        let is_idle = |node: &NodeId| self.nodes.get(node).is_some_and(Node::idle);
+        let has_idle_nodes =
+            self.reservations.get(&job.spec.group).is_some_and(|r| r.nodes.iter().any(is_idle));
+        if let Some(other) = ahead.filter(|_| has_idle_nodes) {
             let priority = self.jobs.get(&other).map_or(0, |j| j.priority);
-            lines.push(format!(
-                "{} (priority {priority}) has the first claim to free nodes",
-                self.label(other)
-            ));
+            lines.push(format!("free nodes are reserved for {} (priority {priority})", self.label(other)));
         }
         let standbys = self.policy.standbys(&job.spec.group) as usize;
         if block == Block::Standby {

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tonic::Status;
 
-/// How long a forecast is reused, for each queued job and each node. Copying the state blocks the actor for about a
-/// hundredth of that. So a small cluster's forecast is always current, and that of 50,000 jobs up to 3 s old.
-const MAX_AGE_PER_ENTRY: Duration = Duration::from_micros(50);
+/// How long a forecast is reused, for each queued job and each node, because copying them blocks the actor. A small
+/// cluster's forecast is thus always current, and that of 50,000 jobs on 10,000 nodes is up to 6 s old.
+const MAX_AGE_PER_ENTRY: Duration = Duration::from_micros(100);
 
 /// The source of forecasts. It makes one dry run at a time.
 pub(crate) struct Forecasts {
