@@ -216,3 +216,55 @@ fn top_shows_a_user_their_own_jobs_beside_those_of_others() {
         assert_eq!(["ann", "bob"].map(|name| shown.contains(name)), expected, "{shown}");
     }
 }
+
+/// The commands on one job that its owner may run in this order, starting with a running job.
+const OWN_JOB_COMMANDS: &str = "job status JOB; job why JOB; job logs JOB; job results JOB; job trace JOB -o trace.json; \
+    job stacks JOB; job describe JOB; job wait --running JOB; job top JOB; job acct -j JOB; job exec JOB -- true; \
+    job update JOB --name renamed; job priority JOB --rank 1; job hold JOB; job resume JOB; job suspend JOB; \
+    job requeue JOB; job rerun JOB; scontrol hold NUMBER; scontrol release NUMBER; job stop JOB";
+const LISTINGS: &str = "job ls --all; job top; job acct --by user,job; job losses; node ls; audit; status; \
+    dashboard; image ls; fs ls /; fs df; squeue -o %all; squeue --start; sinfo; sacct --allusers --long; sshare; \
+    scontrol show job; scontrol show node; sacctmgr show user";
+
+#[test]
+fn every_command_serves_a_user_beside_the_jobs_of_another() {
+    let cluster = Cluster::start();
+    // SAFETY: no arguments, no memory.
+    let ids = unsafe { format!("{}:{}", libc::geteuid(), libc::getegid()) };
+    let [ann, bob] = ["ann", "bob"].map(|name| create_token(&cluster, &[name, "--uid", &ids]));
+    let run = |token: &str, line: &str| {
+        let mut command =
+            token_command(&cluster, cluster.dir(), token, &Vec::from_iter(line.split_whitespace()));
+        command.current_dir(cluster.dir());
+        ran(command)
+    };
+    let [own, foreign] = [(&ann, "600"), (&bob, "654321")].map(|(token, seconds)| {
+        let job = run(token, &format!("job submit --suspendable=1s --grace=0 -- sleep {seconds}")).ok();
+        run(token, &format!("job wait --running {job}")).ok();
+        job.trim().to_owned()
+    });
+    run(&bob, "job submit -n 2 -- sleep 654321").ok();
+    let about = |job: &str, line: &str| line.replace("JOB", job).replace("NUMBER", &job[1..]);
+
+    let before = run(&bob, &format!("job describe {foreign}")).ok();
+    for line in LISTINGS.split(';') {
+        let printed = run(&ann, line).ok();
+        assert!(!printed.contains("654321"), "`{line}` shows another user's command: {printed}");
+    }
+    for line in OWN_JOB_COMMANDS.split(';') {
+        let refused = run(&ann, &about(&foreign, line));
+        assert_ne!(refused.code, 0, "`{line}` was accepted for another user's job");
+        assert!(refused.err.contains("another user"), "`{line}`: {}", refused.err);
+    }
+    assert_eq!(run(&bob, &format!("job describe {foreign}")).ok(), before);
+    assert_eq!(run(&ann, &format!("squeue -h -o %T -j {}", &foreign[1..])).ok(), "RUNNING\n");
+    for line in OWN_JOB_COMMANDS.split(';') {
+        run(&ann, &about(&own, line)).ok();
+    }
+    run(&ann, "scancel --me").ok();
+    assert_eq!(run(&ann, "squeue -h -u bob -o %T").ok(), "RUNNING\nPENDING\n");
+    run(&bob, "scancel --me").ok();
+    for line in ["run -- echo done", "srun echo done", "salloc echo done", "sbatch --wait --wrap true"] {
+        run(&ann, line).ok();
+    }
+}
