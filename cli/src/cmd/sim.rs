@@ -136,9 +136,10 @@ pub struct ReplayArgs {
     /// Scheduling policy file (TOML) with quotas, teams, groups and timings. `ours` also uses its rules
     #[arg(long, value_name = "FILE")]
     policy: Option<PathBuf>,
-    /// Spare nodes reserved for restarting jobs after a fault; other jobs use them until preempted
-    #[arg(long, default_value_t = 4, conflicts_with = "policy")]
-    standbys: u32,
+    /// Spare nodes without a group, reserved for restarting jobs after a fault; other jobs use them until preempted.
+    /// The default is 4
+    #[arg(long, conflicts_with = "policy")]
+    standbys: Option<u32>,
     /// Node failure rate: none, low, nominal, high, or interruptions per 1,000 node-days
     #[arg(long, default_value = "nominal", value_parser = fault_rate)]
     faults: FaultRate,
@@ -289,7 +290,12 @@ impl ReplayArgs {
         let site = match &self.policy {
             Some(path) => site(path)?,
             None => {
-                let group = GroupPolicy { nodes: 0, standbys: self.standbys };
+                if self.standbys > Some(0) && cluster.machines.iter().all(|node| !node.group.is_empty()) {
+                    let message =
+                        "cannot use --standbys: all nodes have a group; set its standbys with --policy";
+                    return Err(Usage(message.into()).into());
+                }
+                let group = GroupPolicy { nodes: 0, standbys: self.standbys.unwrap_or(4) };
                 Policy { groups: [(String::new(), group)].into(), ..Policy::default() }
             }
         };

@@ -349,6 +349,9 @@ fn a_workload_is_written_replayed_and_reported() {
     assert!(std::fs::read_to_string(&page).unwrap().contains("<svg"));
     assert!(std::fs::read_dir(&plots).unwrap().count() > 2);
     ran(bare(&replay[..6])).fails(2, "no job is submitted in the window from day 2.00 to day 9.00: shorten");
+    std::fs::write(file("nodes.csv"), "group,gpus,cores,memory_mib\na100,8,128,1048576\n").unwrap();
+    let grouped = ["sim", "replay", "--nodes", &file("nodes.csv"), "--jobs", &jobs, "--standbys", "2"];
+    ran(bare(&grouped)).fails(2, "all nodes have a group");
     // A line that is no job is named.
     let mut text = std::fs::read_to_string(&jobs).unwrap();
     let lines = text.lines().count();
