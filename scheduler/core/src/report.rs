@@ -39,7 +39,8 @@ impl Core {
         match (&was, &report.state) {
             (RankState::Exited(_) | RankState::Fenced, Reported::Exited(_)) => {
                 self.stray_gone(from, key);
-                if stage == Stage::Ended {
+                // The end of the attempt forgets only the ranks whose exits it has recorded.
+                if stage == Stage::Ended || was == RankState::Fenced {
                     out.orders.push((from, Order::Forget { key }));
                 }
             }

@@ -19,8 +19,9 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 const STEPS: usize = 1_000;
-/// They visit "claims passed" and "same-step breakers", as at most one seed in 300 does.
-const RARE_SEEDS: [u64; 2] = [227, 1_359];
+/// Two visit "claims passed" and "same-step breakers", as at most one seed in 300 does.
+/// In seed 459, a fenced rank exits before its attempt has ended.
+const RARE_SEEDS: [u64; 3] = [227, 1_359, 459];
 
 /// A seed, and what its world came to: the hash of its history and what was seen, or the promise
 /// that was broken.
@@ -106,6 +107,7 @@ fn no_history_breaks_a_promise() {
         "opportunistic starts",
         "promotions",
         "exchanged turns",
+        "forecast starts",
         "overdue jobs",
         "demotions",
         "jobs across zones",

@@ -969,12 +969,20 @@ impl World {
         let stuck: Vec<_> = self.core.jobs().filter(|j| !j.state.is_final()).map(|j| j.id).collect();
         let why: Vec<_> = stuck.iter().flat_map(|j| self.core.why(*j, self.now)).collect();
         let used: Vec<_> = self.core.nodes().map(|n| (n.record.id, n.used())).collect();
-        Err(format!("not everything came to its end; slots taken {used:?}; {stuck:?}: {why:#?}"))
+        let ranks: Vec<_> = self.nodes.values().flat_map(|node| &node.ranks).collect();
+        Err(format!(
+            "not everything came to its end; slots taken {used:?}; ranks {ranks:?}; {stuck:?}: {why:#?}"
+        ))
     }
 
     pub(super) fn run(mut self, steps: usize) -> Result<(u64, Seen), String> {
         for step in 0..steps {
             self.act().map_err(|e| format!("step {step}: {e}"))?;
+            if step % 200 == 199 {
+                // A dry run must also end from states with faults, which `predictions` does not have.
+                let forecast = self.core.dry_run(self.now).forecast();
+                *self.seen.entry("forecast starts").or_default() += forecast.len() as u64;
+            }
         }
         self.settle()?;
         for (what, n) in std::mem::take(&mut self.core.reached) {
