@@ -100,8 +100,13 @@ pub(super) fn check_request(prepare: &Prepare) -> Option<Request> {
     let mounts = mount_points(&prepare.mount_source);
     let on_mounts =
         |path: &str| Vec::from_iter(mounts.iter().map(|mount| mount.join(path.trim_start_matches('/'))));
+    let mut files = super::code_files::of_command(&prepare.command);
+    if since_ms.is_none() {
+        // A first attempt waits for a blocked program instead of failing, so a binary goes by its change time alone.
+        files.retain(|file| prepare.command.first() != Some(file) || Path::new(file).extension().is_some());
+    }
     let check = CodeCheck {
-        files: super::code_files::of_command(&prepare.command),
+        files,
         directory: prepare.snapshot.is_empty().then(|| prepare.working_directory.clone().into()),
         is_in_container: prepare.container.is_some(),
         pinned: prepare.pins.iter().flat_map(|pin| on_mounts(&pin.path)).collect(),

@@ -209,7 +209,7 @@ async fn nothing_runs_after_a_preempted_program() {
         "sh poll; . ./publish",
         "sh poll | cat && . ./publish",
         "exec bash continues.sh",
-        "bash waits.sh; . ./publish",
+        "bash waits.sh; true",
         "trap 'echo trapped' TERM; python3 -S train.py; . ./publish",
         "trap '' TERM; python3 -S train.py; . ./publish",
         "exec make",

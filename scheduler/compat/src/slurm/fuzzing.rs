@@ -15,7 +15,7 @@ const SCRIPTS: &[&str] = &[
     "#!/bin/bash\n#SBATCH -N 2-4 -J 'a b' --gres=gpu:a100:4 --mem=64G # comment\n#SBATCH -t 1-12:00:00\nsrun a\n",
     "#!/usr/bin/env python3\r\n#SBATCH -n 16 -c 2 --mem-per-cpu=4000 -p gpu -G 8 --tmp=1T\r\n",
     "#!/bin/sh\n#SBATCH -d afterok:1:2,singleton -w n[1-2] -b now+1hour -o %j.out -t 5 --signal=B:USR1@90\n",
-    "#!/bin/sh\n#SBATCH --ntasks=8 --gpus-per-node=2 --ntasks-per-gpu=2 --exclusive\n",
+    "#!/bin/sh\n#SBATCH -N 2 --ntasks=8 --gpus-per-node=2 --ntasks-per-gpu=2 --exclusive\n",
 ];
 
 /// The parsers of this module. Option values also have their own entries, which run much faster than a whole script.
