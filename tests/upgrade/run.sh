@@ -15,4 +15,5 @@ if [ ! -x "$before/ff" ] || [ ! -f "$before/libfs3ring.so" ]; then
     install --strip "$source/target/release/libfs3ring.so" "$before"
 fi
 cargo build --release -p firefly-cli -p fs3-ring
+python3 tests/upgrade/unfinalised.py --before "$before/ff" --now target/release/ff "$@"
 python3 tests/upgrade/drill.py --before "$before/ff" --now target/release/ff "$@"
