@@ -129,7 +129,7 @@ def report(**values: float) -> None:
 
     It is cheap enough for every step. Call it on rank 0, or on each rank whose values differ.
     """
-    if not _curves and os.environ.get("RANK") == "0":
+    if not _curves and os.environ.get("RANK") == "0" and "FIREFLY_JOB_ID" in os.environ:
         _trace.record_arguments()
     step = _step if _since else _observed_step() or _step or -1
     for name, number in values.items():

@@ -171,6 +171,7 @@ def test_it_needs_no_torch():
 
 def test_reported_values_come_with_the_arguments_and_step_zero(tmp_path, monkeypatch, job):
     monkeypatch.setenv("FIREFLY_TRACE", str(tmp_path))
+    monkeypatch.setenv("FIREFLY_JOB_ID", "1")
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setattr(sys, "argv", ["train.py", "--lr=1", "--token=abc"])
     job.report(loss=3)
