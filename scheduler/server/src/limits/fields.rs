@@ -151,7 +151,10 @@ limits! {
         stall: Optional(Nested),
         storage_fault: LABEL,
         network_fault: LABEL,
+        steps: First(128, Nested),
+        code_digests: First(1_024, Number),
     }
+    StepRecord { name: LABEL, node_ranges: First(64, Number) }
     Stall { group: LABEL, operation: LABEL, waiting_for: First(32, Number) }
     AgentLog { chunks: Entries(MAX_MESSAGE_BYTES / 2, Nested) }
     LogChunk { line: DATA }
