@@ -760,7 +760,7 @@ impl Shim {
                 Ok(()) => return self.sync_status(),
                 Err(e) => firefly_types::eprintln!("cannot record the rank's exit status: {e}"),
             }
-            // The reserved space has no room for these.
+            // These may exceed the reserved disk space.
             (self.status.steps, self.status.code_digests) = Default::default();
             std::thread::sleep(Duration::from_millis(200));
         }
