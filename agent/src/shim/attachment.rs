@@ -54,8 +54,6 @@ pub(super) struct Attachment {
     absent_since: Instant,
     /// For standard output and standard error.
     maskers: [Masker; 2],
-    /// It takes over standard output once that turns out to be binary, because other masks would damage an archive.
-    data_masker: Option<Masker>,
     /// The rank has ended, so the rest of its pipes is taken even if the queue is full.
     pub(super) is_draining: bool,
 }
@@ -72,16 +70,13 @@ impl Attachment {
             has_connected: false,
             absent_since: Instant::now(),
             maskers: [masker.clone(), masker],
-            data_masker: None,
             is_draining: false,
         }
     }
 
-    /// Masks the secrets in `env`. With `is_data`, standard output is masked like that of a job step.
-    pub(super) fn mask(&mut self, env: &BTreeMap<String, String>, is_data: bool) {
-        let (text, data) = (Masker::for_text(env), Masker::for_data(env));
-        self.maskers = [if is_data { data.clone() } else { text.clone() }, text];
-        self.data_masker = (!is_data).then_some(data);
+    /// Masks only the job's credentials, because the output may be data, and its reader has supplied the secrets.
+    pub(super) fn mask(&mut self, env: &BTreeMap<String, String>) {
+        self.maskers.fill(Masker::for_data(env));
     }
 
     /// Replaces the connection. The command already has the frames before `next`.
@@ -117,10 +112,6 @@ impl Attachment {
         if self.phase == Phase::Abandoned {
             return;
         }
-        if let Some(data_masker) = self.data_masker.take_if(|_| !is_stderr && bytes.contains(&0)) {
-            self.flush(false);
-            self.maskers[0] = data_masker;
-        }
         let masked = self.maskers[usize::from(is_stderr)].push(bytes);
         self.queue_output(is_stderr, masked);
     }
@@ -134,13 +125,11 @@ impl Attachment {
 
     /// Queues the end of the output.
     pub(super) fn end(&mut self) {
-        [false, true].into_iter().for_each(|is_stderr| self.flush(is_stderr));
+        for is_stderr in [false, true] {
+            let withheld = self.maskers[usize::from(is_stderr)].finish();
+            self.queue_output(is_stderr, withheld);
+        }
         self.queue(&Message::Ended(Ended::default()).into(), None);
-    }
-
-    fn flush(&mut self, is_stderr: bool) {
-        let withheld = self.maskers[usize::from(is_stderr)].finish();
-        self.queue_output(is_stderr, withheld);
     }
 
     fn queue_output(&mut self, is_stderr: bool, bytes: Vec<u8>) {
@@ -239,7 +228,6 @@ fn would_block(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use scheduler_job::variables::SECRET_NAMES;
 
     fn connect(attachment: &mut Attachment, next: u64) -> UnixStream {
         let (ours, theirs) = UnixStream::pair().unwrap();
@@ -283,16 +271,5 @@ mod tests {
         attachment.push(false, b"more");
         assert_eq!(attachment.bytes, 0);
         assert!(received(&mut connect(&mut attachment, 0)).contains("no longer has"));
-    }
-
-    #[test]
-    fn secret_variables_are_masked_in_text_but_not_in_binary_data() {
-        let env = [(SECRET_NAMES, "KEY"), ("KEY", "a password")].map(|(a, b)| (a.to_owned(), b.to_owned()));
-        let mut attachment = Attachment::new();
-        attachment.mask(&env.into(), false);
-        attachment.push(false, b"a password\n");
-        attachment.push(false, b"\0a password\n");
-        attachment.push(true, b"a password\n");
-        assert_eq!(attachment.detach([true; 2]).unwrap(), b"***\n\0a password\n***\n");
     }
 }

@@ -89,7 +89,8 @@ impl Streams {
         };
         let name = self.default_file.as_ref().map_or("the job's output file", |file| &file.name);
         self.log.append(&now_lines(&format!("{DETACHED_NOTICE}; the rest of its output is in {name}"), true));
-        self.use_default_file(&missing);
+        let mut masker = self.masker.clone();
+        self.use_default_file(&[masker.push(&missing), masker.finish()].concat());
     }
 
     /// Tells the attached command that no output follows.
@@ -118,7 +119,7 @@ impl Streams {
     ) -> io::Result<()> {
         self.masker = Masker::for_text(env);
         match &mut self.attachment {
-            Some(attachment) => attachment.mask(env, prepare.slurm && !prepare.batch),
+            Some(attachment) => attachment.mask(env),
             None => self.use_default_file(&[]),
         }
         let [out, err] = self.files.clone();

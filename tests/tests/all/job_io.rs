@@ -87,8 +87,18 @@ fn variables_that_are_not_utf_8_reach_jobs_and_steps_unchanged() {
     let cluster = Cluster::start_shape(&shape(1));
     let text = r"export RAW=$'caf\xe9' MY_TOKEN=$'password\xff'; printenv RAW MY_TOKEN > expected
                  ff run sh -c 'printenv RAW MY_TOKEN > run'; ff sbatch -QW --wrap 'srun printenv RAW MY_TOKEN > step'
-                 cmp expected run; cmp expected step; ff run printenv MY_TOKEN";
+                 cmp expected run; cmp expected step; ff run printenv RAW MY_TOKEN | cmp - expected; ff job logs j3 | tail -1";
     assert_eq!(run(&cluster, text).ok(), "***\n");
+}
+
+#[test]
+fn a_secret_reaches_its_submitter_but_no_log_or_file() {
+    let cluster = Cluster::start_shape(&shape(1));
+    let text = r#"export DB_PASSWORD=postgres
+        for tool in run srun; do echo 'user postgres' | ff $tool tee /dev/stderr 2>&1 | grep user; done
+        ff job logs j1 2>&1 | grep user
+        ff job wait $(ff job submit sh -c 'echo user $DB_PASSWORD') >&2; cat ff-3.out"#;
+    assert_eq!(run(&cluster, text).ok(), "user postgres\n".repeat(4) + &"user ***\n".repeat(3));
 }
 
 #[test]
