@@ -15,11 +15,11 @@ fn main() -> io::Result<()> {
     let out = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default());
     let compiled = Command::new(env::var_os("RUSTC_LINKER").unwrap_or("cc".into()))
         .args(["-Os", "-s", "-shared", "-fPIC", "-nostdlib", "-ffreestanding", "-fno-stack-protector"])
-        .args(["probe/preload.c", "-o"])
+        .args(["probe/preload.c", "probe/code_check.c", "-o"])
         .arg(out.join("preload.so"))
         .status()?;
     if !compiled.success() {
-        return Err(io::Error::other(format!("cannot compile probe/preload.c: {compiled}")));
+        return Err(io::Error::other(format!("cannot compile the probe's library: {compiled}")));
     }
     fs::write(out.join("probe_sources.rs"), format!("&[{}]", entries.collect::<String>()))
 }

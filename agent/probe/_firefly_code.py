@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import sys
-from binascii import crc32
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 
 TYPE_CHECKING = False
@@ -19,19 +18,25 @@ _PROJECT_FILES = (".git", "pyproject.toml", "setup.py")
 # Installers and libraries write the modules in directories whose names contain these words.
 _GENERATED = ("cache", "-packages", "transformers_modules", "torchinductor")
 _EXIT_CANNOT_RUN = 126
-
-
-def _settings() -> tuple[int, int, list[str]]:
-    """When the job began to use its code, when this attempt started, and the checksums of earlier attempts."""
-    since_ms, until_ms, _, digests = os.environ["FIREFLY_CODE_CHECK"].split(",")
-    return int(since_ms), int(until_ms), digests.split()
+# `code_check.c` checks a file that is opened with this otherwise pointless combination.
+_CHECK_FLAGS = os.O_PATH | os.O_NOCTTY
 
 
 def install() -> None:
     if snapshot := _Snapshot.of_job():
         snapshot.redirect_imports()
         sys.meta_path.insert(0, snapshot)
-    _Modules(*_settings()).watch()
+    _watch_modules()
+
+
+def install_isolated() -> None:
+    """The entry under `python -I` and `-E`. It runs in place of the environment's `sitecustomize`, and then runs that."""
+    install()
+    if (spec := PathFinder.find_spec("sitecustomize")) and spec.loader:
+        from importlib.util import module_from_spec
+
+        module = sys.modules[spec.name] = module_from_spec(spec)
+        spec.loader.exec_module(module)
 
 
 def _is_below(path: str, directory: str) -> bool:
@@ -45,7 +50,10 @@ class _Snapshot:
     @classmethod
     def of_job(cls) -> _Snapshot | None:
         copy, _, original = os.environ.get("FIREFLY_CODE_COPY", "").partition(":")
-        return cls(os.path.realpath(copy), os.path.realpath(original), _settings()[0]) if original else None
+        if not original:
+            return None
+        since_ms = int(os.environ["FIREFLY_CODE_CHECK"].split(",")[0])
+        return cls(os.path.realpath(copy), os.path.realpath(original), since_ms)
 
     def _redirect(self, path: str) -> str:
         real = os.path.realpath(path)
@@ -142,58 +150,28 @@ def _is_users_code(path: str, working_directory: str) -> bool:
     return False
 
 
-class _Modules:
-    """Records the checksums of the user's modules, and refuses edited ones in a restart."""
+def _watch_modules() -> None:
+    """Shows the user's modules to `code_check.c`. An import with cached bytecode would not open their source."""
+    working_directory, standard_library = os.path.realpath("/proc/self/cwd"), os.path.dirname(os.__file__)
+    get_code = SourceFileLoader.get_code
 
-    def __init__(self, since_ms: int, until_ms: int, digests: list[str]) -> None:
-        self._since_ms, self._until_ms, self._digests = since_ms, until_ms, digests
-        self._working_directory = os.path.realpath("/proc/self/cwd")
-        self._standard_library = os.path.dirname(os.__file__)
-
-    def watch(self) -> None:
-        get_code = SourceFileLoader.get_code
-
-        def checked_get_code(loader: Any, fullname: str) -> Any:
-            self._check(os.fspath(loader.path))
-            return get_code(loader, fullname)
-
-        SourceFileLoader.get_code = checked_get_code  # type: ignore[method-assign, assignment]
-        if os.path.isfile(sys.argv[0]):
-            self._check(sys.argv[0])
-
-    def _check(self, path: str) -> None:
+    def check(path: str) -> None:
         # Most imports end here, without a system call.
-        if "/site-packages/" in path or "/dist-packages/" in path or _is_below(path, self._standard_library):
+        if "/site-packages/" in path or "/dist-packages/" in path or _is_below(path, standard_library):
             return
-        path = os.path.realpath(path)
-        if not _is_users_code(path, self._working_directory):
-            return
-        try:
-            with open(path, "rb") as file:
-                digest = str(crc32(file.read(), crc32(os.fsencode(path))))
-                changed_ms = int(os.fstat(file.fileno()).st_ctime * 1000)
-        except OSError:
-            return
-        if digest in self._digests:
-            return
-        # A file that has changed during this attempt is accepted, because the job may have generated it.
-        if self._since_ms < changed_ms <= self._until_ms:
-            _fail(
-                f"cannot restart the job: {path} has changed since its first attempt; run `ff job requeue "
-                f"j{os.environ.get('FIREFLY_JOB_ID')}` to continue with the new code, or submit with --snapshot"
-            )
-        try:
-            with open(os.path.join(os.environ["FIREFLY_STATUS"], "code-digests"), "a+b") as record:
-                record.seek(0)
-                if digest.encode() not in record.read().split():
-                    record.write(f"{digest}\n".encode())
-        except (KeyError, OSError):
-            # Without a checksum, a restart goes by the change time alone.
-            pass
+        if _is_users_code(os.path.realpath(path), working_directory) and os.path.isfile(path):
+            os.close(os.open(path, _CHECK_FLAGS))
+
+    def checked_get_code(loader: Any, fullname: str) -> Any:
+        check(os.fspath(loader.path))
+        return get_code(loader, fullname)
+
+    SourceFileLoader.get_code = checked_get_code  # type: ignore[method-assign, assignment]
+    check(sys.argv[0])
 
 
 def _fail(message: str) -> None:
-    """Exits at once, because programs catch the errors of optional imports."""
+    """Exits at once, because installers catch errors."""
     import json
 
     try:

@@ -2,32 +2,24 @@
 // restores the variable. In a shell, the library hides its own entry in LD_PRELOAD, and adds it again for each command.
 //
 // It also reaches two programs that have no hooks of their own: uv in a code snapshot, and a preempted Bash script.
+// code_check.c is part of the library.
 //
 // It is linked against nothing, so that it loads with every version of glibc and with musl.
 
+#include "preload.h"
 #include <signal.h>
-#include <stddef.h>
-#include <sys/syscall.h>
 
-#define WEAK __attribute__((weak))
-WEAK extern char **environ, *program_invocation_name, *program_invocation_short_name;
-WEAK int Py_IsInitialized(void), access(const char *, int), setenv(const char *, const char *, int);
-WEAK int execvpe(const char *, char *const[], char *const[]), strncmp(const char *, const char *, size_t);
-WEAK char *stpcpy(char *, const char *), *strstr(const char *, const char *);
-WEAK const char *gnu_get_libc_version(void);
-WEAK size_t strlen(const char *);
-WEAK long syscall(long, ...);
-WEAK void *dlsym(void *, const char *), *malloc(size_t), _exit(int);
-WEAK int fork(void), waitpid(int, int *, int), sigaction(int, const struct sigaction *, struct sigaction *);
+WEAK int Py_IsInitialized(void), Py_BytesMain(int, char **), PyImport_AppendInittab(const char *, void *(*)(void));
+WEAK void *PyRun_StringFlags(const char *, int, void *, void *, void *), *Py_BuildValue(const char *, ...);
 // Bash exports the commands of its traps. The values 0 and 1 mean that a signal has its default action, or is ignored.
 WEAK extern char *trap_list[];
 
-#define RTLD_NEXT ((void *)-1)
 #define DIRECTORY "/firefly-probe"
 #define LIBRARY "/preload.so"
 // A changed environment is built on the stack, because the caller may be a child of vfork.
 #define MAX_VARIABLES 2048
-#define MAX_PATH 1024
+#define MAX_TRAP_BYTES 65536
+#define PY_FILE_INPUT 257
 
 typedef int Exec(const char *, char *const[], char *const[]);
 typedef int Spawn(int *, const char *, const void *, const void *, char *const[], char *const[]);
@@ -36,14 +28,15 @@ static Spawn *next_posix_spawn;
 static Exec *next_execve;
 static int (*next_execvp)(const char *, char *const[]);
 static char directory[MAX_PATH];
-// These start their commands through the functions at the end.
+// These start their commands through the functions at the end. The first ones read scripts.
+#define SCRIPT_SHELLS 4
 static const char SHELLS[][8] = {"sh", "bash", "dash", "zsh", "env", "chroot", "bwrap", "make", "gmake"};
 static int is_shell;
 
 // AddressSanitizer otherwise ends a program in which any library is loaded before its own.
 const char *__asan_default_options(void) { return "verify_asan_link_order=0"; }
 
-static char *value_of(const char *prefix, char *const env[]) {
+char *value_of(const char *prefix, char *const env[]) {
     for (size_t length = strlen(prefix); env && *env; env++)
         if (!strncmp(*env, prefix, length)) return *env + length;
     return NULL;
@@ -78,11 +71,28 @@ static int skips_sitecustomize(void) {
     return 0;
 }
 
-// The shim sends SIGSTKFLT just before SIGTERM, while the shell is stopped (`agent/src/shim/traps.rs`).
+// Python with -I or -E ignores PYTHONPATH, but still imports a built-in `sitecustomize`. It ignores this ImportError.
+static void *guard_isolated_python(void) {
+    static const char CODE[] = "import sys\n"
+                               "sys.path.insert(0, directory)\n"
+                               "try: import _firefly_code\n"
+                               "finally: sys.path.remove(directory)\n"
+                               "_firefly_code.install_isolated()\n"
+                               "raise ImportError(name='sitecustomize')";
+    void *variables = Py_BuildValue("{ss}", "directory", directory);
+    return variables ? PyRun_StringFlags(CODE, PY_FILE_INPUT, variables, variables, NULL) : NULL;
+}
+
+// It is allocated in advance, because a signal handler must not call malloc, and Bash frees a trap that it replaces.
+static char *new_trap;
+
+// The shim sends SIGSTKFLT before the shell runs its trap for SIGTERM (`agent/src/shim/traps.rs`).
 static void exit_after_trap(int number) {
     static const char EXIT[] = "\nexit 143";
-    char *old = trap_list[SIGTERM], *new = (size_t)old > 1 ? malloc(strlen(old) + sizeof EXIT) : NULL;
-    if (new) stpcpy(stpcpy(new, old), EXIT), trap_list[SIGTERM] = new;
+    char *old = trap_list[SIGTERM];
+    if (!new_trap || (size_t)old <= 1) return;
+    stpcpy(stpcpy(new_trap, strlen(old) + sizeof EXIT <= MAX_TRAP_BYTES ? old : ""), EXIT);
+    trap_list[SIGTERM] = new_trap, new_trap = NULL;
 }
 
 // Ends this uv if `check-uv.sh` refuses its arguments.
@@ -110,18 +120,24 @@ __attribute__((constructor)) static void add_probe(int count, char **arguments) 
     for (int at = 0; start + at < end; at++) directory[at] = start[at];
     // An embedded Python may not have restored the variable.
     int is_in_path = own && !strncmp(own, directory, end - start);
+    int reads_scripts = 0, is_wanted = !value_of("FIREFLY_PROBE=0", environ);
     for (size_t at = 0; name && at < sizeof SHELLS / sizeof *SHELLS; at++)
-        is_shell |= !strncmp(name, SHELLS[at], sizeof *SHELLS);
+        if (!strncmp(name, SHELLS[at], sizeof *SHELLS)) is_shell = 1, reads_scripts = at < SCRIPT_SHELLS;
+    if (is_wanted) start_code_check(gnu_get_libc_version ? count : 0, arguments, reads_scripts);
     int is_in_snapshot = value_of("FIREFLY_CODE_COPY=", environ) && gnu_get_libc_version;
     if (is_in_snapshot && name && !strncmp(name, "uv", sizeof "uv")) check_uv(count, arguments);
     if (is_shell) {
         // Bash's own handler may never return, so it must not interrupt this one.
         static const struct sigaction ON_PREEMPTION = {
             .sa_handler = exit_after_trap, .sa_mask = {{~0UL}}, .sa_flags = SA_RESTART};
-        if (trap_list) sigaction(SIGSTKFLT, &ON_PREEMPTION, NULL);
+        if (trap_list) new_trap = malloc(MAX_TRAP_BYTES), sigaction(SIGSTKFLT, &ON_PREEMPTION, NULL);
         if (is_in_path) remove_entry("PYTHONPATH=", own, own + (end - start));
         remove_entry("LD_PRELOAD=", start, end + strlen(LIBRARY));
-    } else if (Py_IsInitialized && !is_in_path && !value_of("FIREFLY_PROBE=0", environ) && !skips_sitecustomize()) {
+    } else if (Py_IsInitialized && is_wanted && skips_sitecustomize()) {
+        // Py_BytesMain exists from Python 3.8 on.
+        if (Py_BytesMain && value_of("FIREFLY_CODE_CHECK=", environ))
+            PyImport_AppendInittab("sitecustomize", guard_isolated_python);
+    } else if (Py_IsInitialized && is_wanted && !is_in_path) {
         char path[MAX_PATH + 1 + (own ? strlen(own) : 0)], *rest = stpcpy(path, directory);
         // An empty entry would add the working directory, so a slash stands for an empty variable.
         if (own) stpcpy(stpcpy(rest, *own ? ":" : "/"), own);

@@ -7,7 +7,7 @@ import os
 import sys
 
 _DIRECTORY = os.path.dirname(os.path.abspath(__file__))
-# The settings of `_firefly_code`. The third is 0 if the job wants only those guards and no probe.
+# The settings of the code's guards. The third is 0 if the job wants only those guards and no probe.
 _CODE_CHECK = os.environ.get("FIREFLY_CODE_CHECK", "").split(",")
 
 

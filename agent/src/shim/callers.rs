@@ -3,16 +3,19 @@
 //! A trainer that has saved usually exits with code 0, which `train && publish` would take for the end of training. Its
 //! callers cannot be terminated while it saves, because they may read its output, or delete its files in an exit trap.
 //! So its exit is held, and they get SIGTERM before they can see it. The innermost caller comes first.
+//!
+//! The later stages of a pipeline are ended too. Their input is kept open until then, so that they never see its end.
 
 use super::children::Exit;
 use super::{exit_hold, traps};
-use crate::signalling::{Evidence, Kind, Member, Tree, is_running};
+use crate::signalling::{Kind, Member, Tree, is_running};
 use crate::sys::{self, Process};
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::time::{Duration, Instant};
 
-/// The wait for the rest of a pipeline. It never exits if the shell itself writes to it.
+/// The time that the rest of a pipeline gets to pass its input on.
 const FILTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A caller that has done nothing for this long has finished its handler for SIGTERM.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,18 +28,20 @@ struct Caller {
     /// A shell or make, which does nothing for its children and can therefore be stopped.
     is_passive: bool,
     is_shell: bool,
-    /// It is a program that may continue after SIGTERM.
-    has_handler: bool,
+    /// It is a program that may catch or ignore SIGTERM, and continue.
+    may_continue: bool,
     handler: Option<RunningHandler>,
     is_stopped: bool,
     /// Its launcher would kill the programs on other nodes if it died, so it stays stopped until the rank is ended.
     must_survive: bool,
     /// Its descendants on the way to the programs, each with whether it is a child.
     awaited: BTreeMap<Process, bool>,
-    /// Its children that read from a pipeline, such as `tee`.
-    filters: Vec<Process>,
-    /// The shells among them, which have next commands of their own. Their children are in `filters` too.
-    filter_shells: Vec<Process>,
+    /// The processes that read the output of those children, such as `tee`.
+    filters: BTreeSet<Process>,
+    /// If it is a later stage of a pipeline: the process whose exit would end its input.
+    writer: Option<Process>,
+    /// The write end of that input. A held exit is not enough, because many programs close their output before it.
+    input: Option<File>,
     idle_since: Option<Instant>,
 }
 
@@ -48,8 +53,8 @@ struct RunningHandler {
 }
 
 impl Caller {
-    /// Sends SIGTERM once, while the program's exit is still held. Returns whether the caller has exited, or has
-    /// returned to its wait for that program.
+    /// Sends SIGTERM once, while the program's exit is still held. Returns whether the caller has returned to its
+    /// wait for that program.
     fn has_run_handler(&mut self, process: Process) -> bool {
         let pid = process.pid.cast_unsigned();
         let family = BTreeSet::from_iter(sys::descendants(pid).into_iter().chain([pid]));
@@ -61,7 +66,7 @@ impl Caller {
         if std::mem::replace(&mut handler.cpu_ms, cpu_ms) != cpu_ms || !family.is_subset(&handler.family) {
             handler.active = Instant::now();
         }
-        !is_running(process) || handler.active.elapsed() >= HANDLER_TIMEOUT
+        handler.active.elapsed() >= HANDLER_TIMEOUT
     }
 }
 
@@ -73,6 +78,8 @@ pub(super) struct Callers {
     /// The receivers of the preemption signal. They decide for themselves what runs next.
     signalled: BTreeSet<Process>,
     traced: BTreeSet<Process>,
+    /// The shells that got the SIGTERM of a stop, by the ID of the child whose exit starts their trap.
+    trapping: BTreeMap<i32, Process>,
     /// The IDs of the processes that are held at their exit.
     held: BTreeSet<i32>,
     /// Whether a program may have stopped early. Until then, callers continue as usual.
@@ -104,6 +111,7 @@ impl Callers {
             self.programs.insert(program.process);
         }
         let path: Vec<&Member> = [program].into_iter().chain(tree.ancestors(program)).collect();
+        let writers = self.watch_readers(tree, &path);
         for (at, member) in path.iter().enumerate().skip(1) {
             self.programs.remove(&member.process);
             let is_passive = member.kind == Kind::Shell || member.is_make();
@@ -115,17 +123,42 @@ impl Callers {
             (caller.is_passive, caller.is_shell) = (is_passive, member.kind == Kind::Shell);
             caller.must_survive = is_passive && has_peers && path[at..].iter().any(|above| above.is_mpi());
             caller.awaited.extend(path[..at].iter().map(|m| (m.process, m.parent == member.process.pid)));
-            caller.has_handler =
-                member.kind == Kind::Other && member.catches(Signal::TERM, Evidence::Specific);
-            let mut filters = tree.filters(member);
-            filters.retain(|filter| filter.process != path[at - 1].process);
-            let shells = || filters.iter().copied().filter(|filter| filter.kind == Kind::Shell);
-            caller.filter_shells = shells().map(|shell| shell.process).collect();
-            let below = shells().flat_map(|shell| tree.descendants(shell));
-            caller.filters = filters.iter().copied().chain(below).map(|filter| filter.process).collect();
+            caller.may_continue = member.kind == Kind::Other;
+            let filters = writers.iter().filter(|(_, writer)| **writer == path[at - 1].process);
+            caller.filters.extend(filters.map(|(reader, _)| reader));
             self.trace(path[at - 1].process);
         }
         self.stop_exposed();
+    }
+
+    /// Watches a program that is about to be stopped. Its scripts get SIGTERM with it, as under Slurm.
+    pub(super) fn watch_stopped(&mut self, tree: &Tree, program: &Member) {
+        let path: Vec<&Member> = [program].into_iter().chain(tree.ancestors(program)).collect();
+        for [child, shell] in path.array_windows().filter(|[_, shell]| traps::can_append_exit(shell)) {
+            self.trace(child.process);
+            self.trapping.insert(child.process.pid, shell.process);
+        }
+        self.programs.insert(program.process);
+        let writers = self.watch_readers(tree, &path);
+        self.is_interrupted |= writers.keys().any(|reader| self.callers.contains_key(reader));
+    }
+
+    /// Watches the later stages of the pipelines that a program and its ancestors write to, except plain filters.
+    /// Returns each reader with its last writer.
+    fn watch_readers(&mut self, tree: &Tree, path: &[&Member]) -> BTreeMap<Process, Process> {
+        let mut writers = BTreeMap::new();
+        for (writer, reader) in path.iter().flat_map(|w| tree.readers(w).into_iter().map(|r| (w.process, r)))
+        {
+            writers.insert(reader.process, writer);
+            let may_save = reader.polls || self.signalled.contains(&reader.process);
+            if !(reader.is_filter() || may_save || reader.kind == Kind::Firefly) {
+                let caller = self.callers.entry(reader.process).or_default();
+                (caller.writer, caller.is_shell) = (Some(writer), reader.kind == Kind::Shell);
+                caller.may_continue = !caller.is_shell;
+                caller.input = caller.input.take().or_else(|| reader.open_input());
+            }
+        }
+        writers
     }
 
     /// Makes a process stop at its exit.
@@ -144,17 +177,13 @@ impl Callers {
                 caller.is_stopped = true;
                 sys::signal(*process, Signal::STOP);
             }
-            // The held program still has the pipe open, so these cannot have seen the end of their input.
-            let is_held = |(other, is_child): (&Process, &bool)| *is_child && self.held.contains(&other.pid);
-            if caller.is_stopped && caller.awaited.iter().any(is_held) {
-                caller.filter_shells.drain(..).for_each(|shell| sys::signal(shell, Signal::TERM));
-            }
         }
     }
 
     /// Records that a traced process is held at its exit.
     pub(super) fn note_exit(&mut self, pid: i32, exit: Exit) {
         self.held.insert(pid);
+        self.trapping.remove(&pid).into_iter().for_each(traps::append_exit);
         self.saved.extend((exit == SAVED).then_some(pid));
         let is_awaited =
             self.callers.values().flat_map(|caller| caller.awaited.keys()).any(|other| other.pid == pid);
@@ -176,29 +205,35 @@ impl Callers {
         self.stop_exposed();
         let has_exited = |process: &Process| self.held.contains(&process.pid) || !is_running(*process);
         let are_programs_over = !self.is_interrupted || self.programs.iter().all(has_exited);
+        let has_readers = BTreeSet::from_iter(self.callers.values().filter_map(|caller| caller.writer));
         let is_due = |process: &Process, caller: &mut Caller| {
-            if !are_programs_over || !caller.awaited.keys().all(has_exited) {
+            if !are_programs_over || !caller.awaited.keys().chain(&caller.writer).all(has_exited) {
                 return false;
             }
-            if self.is_interrupted && caller.has_handler {
-                return caller.has_run_handler(*process);
+            if !self.is_interrupted || has_exited(process) {
+                return true;
+            }
+            if caller.writer.is_none() && caller.awaited.keys().any(|other| has_readers.contains(other)) {
+                return false;
             }
             let is_late = caller.idle_since.get_or_insert_with(Instant::now).elapsed() >= FILTER_TIMEOUT;
-            let is_drained = !caller.is_stopped || is_late || caller.filters.iter().all(has_exited);
-            !self.is_interrupted || (is_drained && !caller.must_survive)
+            let is_piped = caller.is_stopped && !caller.filters.iter().all(has_exited);
+            if caller.must_survive || (!is_late && (is_piped || caller.writer.is_some())) {
+                return false;
+            }
+            self.has_terminated = true;
+            !caller.may_continue || caller.has_run_handler(*process)
         };
         for (process, caller) in self.callers.extract_if(.., is_due) {
-            if self.is_interrupted && is_running(process) {
+            if self.is_interrupted && !has_exited(&process) {
                 match caller.is_shell {
                     true => self.has_skipped_trap |= traps::terminate(process),
                     false => {
-                        sys::signal(process, if caller.has_handler { Signal::KILL } else { Signal::TERM })
+                        sys::signal(process, if caller.may_continue { Signal::KILL } else { Signal::TERM })
                     }
                 }
                 sys::signal(process, Signal::CONT);
-                self.has_terminated = true;
             }
-            self.has_terminated |= caller.handler.is_some();
         }
         let running = || self.callers.values().filter(|caller| self.is_interrupted && !caller.is_stopped);
         let is_watched = |pid: &i32| {

@@ -1,13 +1,13 @@
 //! The code that a rank runs: its snapshot, and the refusal to restart with edited code.
 //!
-//! `code_files` covers the files that the command and its scripts name, and `agent/probe/_firefly_code.py` covers
-//! Python's imports. Both record checksums in rank 0, which the scheduler gives to the next attempt.
+//! `agent/probe/code_check.c` checks each file when a process uses it. It records checksums in rank 0, which the
+//! scheduler gives to the next attempt.
 
-use super::code_files::CodeCheck;
-use super::path_helper::Request;
 use crate::files::Prepare;
-use scheduler_job::mount_points;
-use scheduler_job::variables::{CODE_CHECK, CODE_COPY, UV_ENVIRONMENT, UV_ROOT_ENVIRONMENT};
+use scheduler_job::variables::{
+    CODE_CHECK, CODE_COPY, MAX_CODE_DIGESTS, UV_ENVIRONMENT, UV_ROOT_ENVIRONMENT,
+};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -16,10 +16,9 @@ const ALLOW_CHANGES: &str = "FIREFLY_ALLOW_CODE_CHANGES";
 /// File times come from a coarse clock, so a file that the command writes can seem this much older than the command.
 const FILE_CLOCK_LAG: Duration = Duration::from_millis(20);
 
-/// The file in the status directory to which Python appends checksums.
+/// The files in the status directory to which processes append checksums, and the path of edited code.
 pub(super) const DIGESTS_FILE: &str = "code-digests";
-/// The scheduler stores them. Beyond this number, a file counts as edited if its change time is new.
-const MAX_DIGESTS: usize = 1_024;
+pub(super) const EDITED_FILE: &str = "code-edited";
 
 /// Makes the job's snapshot, which was `found` there, its working directory.
 pub(super) fn use_snapshot(prepare: &mut Prepare, found: Option<PathBuf>) -> Result<(), String> {
@@ -46,16 +45,16 @@ pub(super) fn use_snapshot(prepare: &mut Prepare, found: Option<PathBuf>) -> Res
     Ok(())
 }
 
-pub(super) fn parse_digests(text: &str) -> Vec<u32> {
-    text.split_whitespace().filter_map(|word| word.parse().ok()).collect()
-}
-
-pub(super) fn add_digests(known: &mut Vec<u32>, new: Vec<u32>) {
-    for digest in new {
-        if let (Err(at), true) = (known.binary_search(&digest), known.len() < MAX_DIGESTS) {
-            known.insert(at, digest);
-        }
-    }
+/// The checksums for the next attempt: those of earlier attempts, and then the `recorded` ones as far as they fit.
+pub(super) fn merge_digests(prepare: &Prepare, recorded: &str) -> Vec<u32> {
+    let earlier = prepare.env.get(CODE_CHECK).and_then(|settings| settings.rsplit(',').next());
+    let words = earlier.unwrap_or_default().split_whitespace().chain(recorded.split_whitespace());
+    let mut seen = BTreeSet::new();
+    words
+        .filter_map(|word| word.parse().ok())
+        .filter(|digest| seen.insert(*digest))
+        .take(MAX_CODE_DIGESTS)
+        .collect()
 }
 
 /// If this is a restart: the time since which the job's code must be unchanged, and the checksums of earlier attempts.
@@ -65,7 +64,7 @@ fn earlier_code(prepare: &Prepare) -> Option<(u64, &str)> {
     Some((since_ms.parse().ok()?, digests))
 }
 
-/// Whether the rank's Python processes need the guards of their imports.
+/// Whether the rank's processes need the guards of their code.
 pub(super) fn needs_guards(prepare: &Prepare) -> bool {
     !prepare.snapshot.is_empty()
         || prepare.env.contains_key(CODE_COPY)
@@ -94,34 +93,20 @@ pub(super) fn start_guards(prepare: &mut Prepare) {
     };
 }
 
-/// The check of the files that the command names. Only rank 0 makes it.
-pub(super) fn check_request(prepare: &Prepare) -> Option<Request> {
-    let (since_ms, digests) = earlier_code(prepare).unzip();
-    let mounts = mount_points(&prepare.mount_source);
-    let on_mounts =
-        |path: &str| Vec::from_iter(mounts.iter().map(|mount| mount.join(path.trim_start_matches('/'))));
-    let mut files = super::code_files::of_command(&prepare.command);
-    if since_ms.is_none() {
-        // A first attempt waits for a blocked program instead of failing, so a binary goes by its change time alone.
-        files.retain(|file| prepare.command.first() != Some(file) || Path::new(file).extension().is_some());
+/// Turns the check off for sessions, so that editing and running a script in one cannot end the job.
+pub(super) fn exempt_sessions(env: &mut BTreeMap<String, String>) {
+    if let Some(settings) = env.get_mut(CODE_CHECK)
+        && let [since, _, probe, _] = Vec::from_iter(settings.split(','))[..]
+    {
+        *settings = format!("{since},0,{probe},");
     }
-    let check = CodeCheck {
-        files,
-        directory: prepare.snapshot.is_empty().then(|| prepare.working_directory.clone().into()),
-        is_in_container: prepare.container.is_some(),
-        pinned: prepare.pins.iter().flat_map(|pin| on_mounts(&pin.path)).collect(),
-        since_ms,
-        digests: parse_digests(digests.unwrap_or_default()),
-    };
-    let has_work = !check.files.is_empty() || !check.digests.is_empty();
-    (prepare.rank == 0 && has_work).then_some(Request::CheckCode(check))
 }
 
-pub(super) fn change_message(prepare: &Prepare, path: &Path) -> String {
+pub(super) fn change_message(prepare: &Prepare, path: &str) -> String {
     format!(
         "cannot restart the job: {} has changed since its first attempt; run `ff job requeue j{}` to continue with \
          the new code, or submit with --snapshot",
-        path.display(),
+        crate::check_result::clean(path),
         prepare.job
     )
 }

@@ -25,7 +25,6 @@ enum Purpose {
     /// The file of standard output, of standard error, or of both.
     Output([bool; 2]),
     Snapshot,
-    ChangedCode,
     ClusterDirectory,
 }
 
@@ -46,7 +45,6 @@ pub(super) struct JobPaths {
     deadline: Option<Instant>,
     /// The error of [`Self::poll`] is that a file system does not respond.
     pub(super) has_timed_out: bool,
-    pub(super) code_digests: Vec<u32>,
 }
 
 impl JobPaths {
@@ -55,14 +53,7 @@ impl JobPaths {
         let all: Vec<_> = pending.iter().map(|(_, request)| request).collect();
         let helper = (!all.is_empty()).then(|| PathHelper::start(user.as_ref(), &all)).transpose();
         let helper = helper.map_err(|error| format!("cannot open the job's files: {error}"))?;
-        Ok(Self {
-            helper,
-            pending,
-            user,
-            deadline: Some(Instant::now() + TIMEOUT),
-            has_timed_out: false,
-            code_digests: Vec::new(),
-        })
+        Ok(Self { helper, pending, user, deadline: Some(Instant::now() + TIMEOUT), has_timed_out: false })
     }
 
     pub(super) fn socket(&self) -> Option<BorrowedFd<'_>> {
@@ -132,15 +123,13 @@ impl JobPaths {
                 }
             }
             Purpose::Snapshot => {
+                if let Ok((_, Some(reason))) = &answer {
+                    let reason = std::io::read_to_string(reason).unwrap_or_default();
+                    return Err(format!(
+                        "cannot copy the output of the job's dependencies into its code snapshot: {reason}"
+                    ));
+                }
                 code::use_snapshot(prepare, answer.ok().map(|(index, _)| path_of(request, index)))?
-            }
-            Purpose::ChangedCode => {
-                let result = answer.and_then(|(_, file)| {
-                    let file = std::io::BufReader::new(file.ok_or(rustix::io::Errno::MFILE)?);
-                    Ok(serde_json::from_reader::<_, Result<Vec<u32>, PathBuf>>(file)?)
-                });
-                let result = result.map_err(|error| format!("cannot check the job's code: {error}"))?;
-                self.code_digests = result.map_err(|path| code::change_message(prepare, &path))?;
             }
             // Without the submitter's directory, commands find the machine's cluster by themselves.
             Purpose::ClusterDirectory if answer.is_err() => drop(prepare.env.remove(STATE)),
@@ -168,10 +157,12 @@ fn requests(prepare: &Prepare) -> VecDeque<(Purpose, Request)> {
     }
     if !prepare.snapshot.is_empty() {
         let roots = mount_points(&prepare.mount_source).into_iter().chain(prepare.shared_dir.clone());
-        let paths = roots.map(|root| root.join(&prepare.snapshot));
-        requests.push_back((Purpose::Snapshot, Request::Find(paths.collect())));
+        let paths = roots.map(|root| root.join(&prepare.snapshot)).collect();
+        requests.push_back((
+            Purpose::Snapshot,
+            Request::Snapshot { paths, shared_dir: prepare.shared_dir.clone() },
+        ));
     }
-    requests.extend(code::check_request(prepare).map(|request| (Purpose::ChangedCode, request)));
     if let Some(dir) = prepare.env.get(STATE) {
         requests
             .push_back((Purpose::ClusterDirectory, Request::Find(vec![Path::new(dir).join("cluster.toml")])));
@@ -182,9 +173,8 @@ fn requests(prepare: &Prepare) -> VecDeque<(Purpose, Request)> {
 fn path_of(request: &Request, index: usize) -> PathBuf {
     match request {
         Request::Output { path, .. } => path.clone(),
-        Request::Find(paths) => paths.get(index).cloned().unwrap_or_default(),
-        Request::CheckCode(check) => {
-            check.directory.clone().unwrap_or_default().join(check.files.first().map_or("", String::as_str))
+        Request::Find(paths) | Request::Snapshot { paths, .. } => {
+            paths.get(index).cloned().unwrap_or_default()
         }
     }
 }

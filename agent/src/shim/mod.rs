@@ -6,7 +6,6 @@ mod attachment;
 mod callers;
 mod children;
 mod code;
-mod code_files;
 mod control_link;
 mod ear;
 mod ending;
@@ -14,6 +13,7 @@ mod evidence;
 mod exit_hold;
 mod gpus;
 mod idle;
+mod inherited;
 pub(crate) mod input;
 mod job_paths;
 mod launch;
@@ -163,7 +163,7 @@ struct Shim {
     pinning: Option<PendingPins>,
     /// When their mounts were last checked.
     pins_checked: Instant,
-    digests_collected: Instant,
+    code_checked: Instant,
     /// The rank's container, while it is being built and afterwards.
     building: Option<Pending>,
     namespace: Option<Namespace>,
@@ -249,7 +249,7 @@ impl Shim {
             claims: Vec::new(),
             pinning: None,
             pins_checked: Instant::now(),
-            digests_collected: Instant::now(),
+            code_checked: Instant::now(),
             building: None,
             namespace: None,
             sessions: Sessions::open(dir),
@@ -337,9 +337,6 @@ impl Shim {
             }
             if self.status.state == State::Running {
                 self.check_preemption();
-                if self.digests_collected.elapsed() >= TICK {
-                    self.collect_code_digests();
-                }
                 // A failure must not end a running rank, and the next turn tries again.
                 let _ = self.publish();
             }
@@ -348,7 +345,7 @@ impl Shim {
             let reaped = children::reap(self.status.process, |pid, exit| self.callers.note_exit(pid, exit))?;
             exit = reaped.map(|exit| self.callers.reported_exit(exit)).or(exit);
             self.terminate_callers();
-            if let Some(message) = self.check_pins(exit.is_some()) {
+            if let Some(message) = self.check_pins(exit.is_some()).or_else(|| self.check_code()) {
                 self.kill_all();
                 let deadline = self.flush_deadline();
                 self.streams.drain(deadline);
@@ -423,7 +420,6 @@ impl Shim {
             if progress != Progress::Done {
                 return Ok(progress);
             }
-            code::add_digests(&mut self.status.code_digests, std::mem::take(&mut paths.code_digests));
             self.paths = None;
             match self.prepare.pins.is_empty() {
                 true => self.start_container()?,
@@ -477,13 +473,23 @@ impl Shim {
         self.sessions.bases.check(is_last).iter().for_each(|warning| self.streams.announce(warning));
     }
 
-    /// Takes the checksums of the modules that the Pythons of rank 0 have imported.
+    /// The reason for ending the rank, if one of its processes has met edited code.
+    fn check_code(&mut self) -> Option<String> {
+        if self.status.state != State::Running || self.code_checked.elapsed() < TICK {
+            return None;
+        }
+        self.code_checked = Instant::now();
+        self.collect_code_digests();
+        let path = launch::read_status_file(&self.dir, code::EDITED_FILE)?;
+        Some(code::change_message(&self.prepare, path.split_once('\n')?.0))
+    }
+
+    /// Takes the checksums of the code that rank 0 has used.
     fn collect_code_digests(&mut self) {
-        self.digests_collected = Instant::now();
         if self.prepare.rank == 0
             && let Some(text) = launch::read_status_file(&self.dir, code::DIGESTS_FILE)
         {
-            code::add_digests(&mut self.status.code_digests, code::parse_digests(&text));
+            self.status.code_digests = code::merge_digests(&self.prepare, &text);
         }
     }
 
@@ -565,6 +571,7 @@ impl Shim {
         match launch::spawn(&self.prepare, &self.secrets, start, &self.dir, namespace, pinned) {
             Ok(child) => {
                 self.env = child.env;
+                code::exempt_sessions(&mut self.env);
                 self.idle =
                     IdleWatch::new(Duration::from_millis(self.prepare.idle_timeout_ms), Instant::now());
                 self.status.state = State::Running;
@@ -676,12 +683,12 @@ impl Shim {
     }
 
     fn kill(&self) {
-        self.callers.release_exits();
         children::kill(self.status.process, self.prepare.cell.as_ref());
+        self.callers.release_exits();
     }
 
     fn kill_all(&self) {
-        self.callers.release_exits();
+        self.kill();
         children::kill_all(self.status.process, self.prepare.cell.as_ref());
     }
 

@@ -3,7 +3,7 @@
 //! Any of these paths may be on a hung mount. The shim only polls a socket, and can give up or be stopped meanwhile.
 //! The helper answers each request with one packet: a number, which is negative for an error, and any opened file.
 
-use super::code_files::CodeCheck;
+use super::inherited;
 use crate::sys::{self, Credentials};
 use firefly_types::descriptors;
 use rustix::fs::{MemfdFlags, Mode, OFlags, fcntl_setfl, memfd_create};
@@ -30,8 +30,9 @@ pub(super) enum Request {
     Output { path: PathBuf, truncate_before: Option<Duration> },
     /// The answer is the index of the first path that exists.
     Find(Vec<PathBuf>),
-    /// The answer is a file with the result of [`CodeCheck::run`], as JSON.
-    CheckCode(CodeCheck),
+    /// Finds a code snapshot like [`Self::Find`], and adds the output of the job's dependencies to it. If that fails,
+    /// the answer has a file with the reason.
+    Snapshot { paths: Vec<PathBuf>, shared_dir: Option<PathBuf> },
 }
 
 pub(super) type Answer = io::Result<(usize, Option<File>)>;
@@ -102,14 +103,23 @@ impl Request {
                 }
                 Ok((0, Some(file)))
             }
-            Self::Find(paths) => Ok((paths.iter().position(|path| path.exists()).ok_or(Errno::NOENT)?, None)),
-            Self::CheckCode(check) => {
-                let mut file = File::from(memfd_create("code-check", MemfdFlags::CLOEXEC)?);
-                file.write_all(&serde_json::to_vec(&check.run())?)?;
-                file.rewind().map(|()| (0, Some(file)))
+            Self::Find(paths) => Ok((find(paths)?, None)),
+            Self::Snapshot { paths, shared_dir } => {
+                let index = find(paths)?;
+                let can_clone = !shared_dir.as_ref().is_some_and(|dir| paths[index].starts_with(dir));
+                let Err(error) = inherited::add_outputs(&paths[index], paths, can_clone) else {
+                    return Ok((index, None));
+                };
+                let mut file = File::from(memfd_create("reason", MemfdFlags::CLOEXEC)?);
+                write!(file, "{error}")?;
+                file.rewind().map(|()| (index, Some(file)))
             }
         }
     }
+}
+
+fn find(paths: &[PathBuf]) -> io::Result<usize> {
+    Ok(paths.iter().position(|path| path.exists()).ok_or(Errno::NOENT)?)
 }
 
 fn open_output(path: &Path) -> io::Result<File> {

@@ -62,9 +62,11 @@ impl Shim {
     pub(super) fn watch_wrappers(&mut self) {
         let tree = self.tree();
         for program in tree.programs(Signal::TERM, Evidence::Specific) {
-            if tree.ancestors(program).any(Member::is_handling_wrapper) {
+            if tree.ancestors(program).any(|ancestor| ancestor.kind == Kind::Other) {
                 self.callers.is_interrupted = true;
                 self.callers.watch(&tree, program, self.prepare.nodes > 1);
+            } else {
+                self.callers.watch_stopped(&tree, program);
             }
         }
     }

@@ -45,7 +45,7 @@ impl Termination {
 
     fn signal_group(&mut self, group: i32) {
         if self.groups.insert(group) {
-            let termination = GroupTermination::begin(group, self.trace_dir.as_deref());
+            let termination = GroupTermination::begin(group, self.trace_dir.as_deref(), true);
             self.groups.extend(&termination.other_groups);
             self.unfinished.push(termination);
         }

@@ -3,6 +3,7 @@
 //! In Bash, `agent/probe/preload.c` appends an `exit` to the trap. Any other shell gets SIGTERM only if its text shows
 //! that the trap exits, and is otherwise ended by a signal that scripts do not trap.
 
+use crate::signalling::{Evidence, Kind, Member};
 use crate::sys::{self, Process};
 use crate::worker::Task;
 use firefly_types::procfs::{StatFields, read_stat};
@@ -15,6 +16,17 @@ pub(super) const UNTRAPPED: Signal = Signal::VTALARM;
 /// The script may be on a hung file system.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_SCRIPT_BYTES: u64 = 1 << 20;
+
+/// Whether a process is a Bash with the probe's library, and may have a trap for SIGTERM.
+pub(super) fn can_append_exit(shell: &Member) -> bool {
+    shell.kind == Kind::Shell
+        && [Signal::TERM, Signal::STKFLT].iter().all(|s| shell.catches(*s, Evidence::Any))
+}
+
+/// Makes such a shell exit after its trap, unless that has already started.
+pub(super) fn append_exit(shell: Process) {
+    sys::signal(shell, Signal::STKFLT);
+}
 
 /// Signals a stopped shell so that it ends when it continues. Returns whether that skips a trap.
 pub(super) fn terminate(shell: Process) -> bool {

@@ -38,17 +38,16 @@ fn signal_group_except(tree: &Tree, group: i32, signal: Signal, is_spared: impl 
 /// The members of `group` that SIGTERM would kill while another process still writes to them. A program that prints
 /// while it saves would then fail with a broken pipe.
 fn pipe_readers(tree: &Tree, group: i32) -> BTreeMap<Process, Vec<Process>> {
-    let mut writers = BTreeMap::<String, Vec<Process>>::new();
+    let mut writers = BTreeMap::<&String, Vec<Process>>::new();
     for member in &tree.members {
-        for pipe in [1, 2].into_iter().filter_map(|descriptor| tree::pipe(member.process, descriptor)) {
+        for pipe in &member.outputs {
             writers.entry(pipe).or_default().push(member.process);
         }
     }
     let is_filter = |member: &&Member| {
         member.group == group && member.kind == Kind::Other && !member.catches(Signal::TERM, Evidence::Any)
     };
-    let with_writers =
-        |member: &Member| Some((member.process, writers.get(&tree::pipe(member.process, 0)?)?.clone()));
+    let with_writers = |member: &Member| Some((member.process, writers.get(member.input.as_ref()?)?.clone()));
     tree.members.iter().filter(is_filter).filter_map(with_writers).collect()
 }
 
@@ -66,15 +65,18 @@ pub(crate) struct GroupTermination {
 }
 
 impl GroupTermination {
-    /// Sends SIGTERM to a group of this process's descendants. `trace_dir` is as in [`Tree::read`].
-    pub(crate) fn begin(group: i32, trace_dir: Option<&Path>) -> Self {
+    /// Sends SIGTERM to a group of this process's descendants. `trace_dir` is as in [`Tree::read`]. With
+    /// `holds_exits`, no wrapper can see its program's exit, so even one without a handler can wait for its signal.
+    pub(crate) fn begin(group: i32, trace_dir: Option<&Path>, holds_exits: bool) -> Self {
         let tree = Tree::read(std::process::id().cast_signed(), trace_dir, &[]);
         let (mut termination, mut outside) = (Self::default(), Vec::new());
         let mut forwarded = Vec::new();
         for receiver in tree.programs(Signal::TERM, Evidence::Specific) {
             let of_kind = |kind| move |member: &&Member| member.group == group && member.kind == kind;
             let is_launcher = |member: &&Member| {
-                member.group == group && (member.kind == Kind::Launcher || member.is_handling_wrapper())
+                let is_wrapper = member.kind == Kind::Other
+                    && (holds_exits || member.catches(Signal::TERM, Evidence::Specific));
+                member.group == group && (member.kind == Kind::Launcher || is_wrapper)
             };
             let mut launchers: Vec<&Member> = tree.ancestors(receiver).filter(is_launcher).collect();
             // A deferred make would run its next command. It forwards the signal to its child, and waits for it.

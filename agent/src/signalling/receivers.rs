@@ -19,11 +19,6 @@ pub(crate) enum Evidence {
 }
 
 impl Member {
-    /// Whether it only waits for a child, and has a handler for SIGTERM that may kill that child or outlast it.
-    pub(crate) fn is_handling_wrapper(&self) -> bool {
-        self.is_waiting && self.catches(Signal::TERM, Evidence::Specific)
-    }
-
     pub(crate) fn catches(&self, signal: Signal, evidence: Evidence) -> bool {
         if evidence == Evidence::Probed && self.kind == Kind::Other {
             return false;
@@ -47,10 +42,14 @@ impl Tree {
         let wrappers: BTreeSet<i32> = trainers().flat_map(above).collect();
         let launchers: BTreeSet<i32> = trainers().filter(catches).flat_map(above).collect();
         let has_trainers = trainers().next().is_some();
-        // A program that only waits for another one has nothing to save. Its forked workers have its command line.
+        // A program that waits for another one, or for its output, has nothing to save. Its forked workers have its
+        // command line.
         let is_wrapper = |member: &Member| {
             let is_other = |below: &&Member| below.kind == Kind::Other && below.command != member.command;
-            member.is_waiting && self.descendants(member).filter(is_other).any(|below| catches(&below))
+            let is_captured =
+                |below: &Member| below.outputs.iter().any(|pipe| !member.outputs.contains(pipe));
+            let mut programs = self.descendants(member).filter(is_other).filter(catches);
+            programs.any(|below| member.is_waiting || is_captured(below))
         };
         let is_candidate = |member: &&Member| match member.kind {
             Kind::Trainer => true,
@@ -128,6 +127,16 @@ mod tests {
         assert_eq!(chosen(&[(0, Other, TERM), (1, Trainer, TERM)]), [2], "an unknown launcher");
         assert_eq!(chosen(&[(0, Other, TERM), (1, Trainer, 0)]), [1], "a wrapper that saves");
         assert_eq!(chosen(&[(0, Shell, 0), (1, Other, TERM), (1, Trainer, TERM)]), [3], "a service");
+    }
+
+    #[test]
+    fn a_program_that_captures_the_output_of_another_is_its_wrapper() {
+        for (pipe, expected) in [("captured", [2]), ("shared", [1])] {
+            let mut tree = tree(&[(0, Other, TERM), (1, Other, TERM)]);
+            tree.members[0].outputs = vec!["shared".into()];
+            (tree.members[1].command, tree.members[1].outputs) = ("train".into(), vec![pipe.into()]);
+            assert_eq!(pids(tree.programs(Signal::TERM, Evidence::Specific)), expected);
+        }
     }
 
     #[test]

@@ -3,7 +3,10 @@
 use crate::sys::{self, Process};
 use firefly_types::procfs::{StatFields, read_stat};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io::Read;
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
@@ -18,6 +21,11 @@ const MAX_COMMAND_LINE_BYTES: u64 = 4096;
 const LOADER_WORKER: &str = "pt_data_worker";
 const FIREFLY: [&str; 3] = ["ff", "srun", "ld.so"];
 const SHELLS: [&str; 8] = ["ash", "bash", "csh", "dash", "ksh", "sh", "tcsh", "zsh"];
+/// Programs that only pass their input on. Some write their last output only at the end of their input.
+const FILTERS: [&str; 19] = [
+    "awk", "bzip2", "cat", "cut", "gawk", "grep", "gzip", "head", "mawk", "pigz", "sed", "sort", "tail",
+    "tee", "tr", "ts", "uniq", "xz", "zstd",
+];
 /// Programs and Python modules that start a trainer, and catch signals only to end it.
 const LAUNCHERS: [&str; 29] = [
     "accelerate",
@@ -80,13 +88,29 @@ pub(crate) struct Member {
     pub(crate) library_signal: Option<i32>,
     /// Whether it asks `firefly.job` for preemption requests.
     pub(crate) polls: bool,
-    /// Its main thread does nothing but wait for a child.
+    /// Its main thread waits for a child, or sleeps as it would between checks of one.
     pub(crate) is_waiting: bool,
+    /// The identities of the pipes at its standard input, and at its standard output and standard error.
+    pub(crate) input: Option<String>,
+    pub(crate) outputs: Vec<String>,
 }
 
 impl Member {
     pub(crate) fn is_make(&self) -> bool {
         matches!(self.name.as_str(), "make" | "gmake")
+    }
+
+    pub(crate) fn is_filter(&self) -> bool {
+        FILTERS.contains(&self.name.as_str())
+    }
+
+    /// Opens the pipe at its standard input for writing.
+    pub(crate) fn open_input(&self) -> Option<File> {
+        let open = |path: &str, flags| File::options().write(true).custom_flags(flags).open(path).ok();
+        // The process may have put another file there, which must not be opened with this process's rights.
+        let found = open(&format!("/proc/{}/fd/0", self.process.pid), libc::O_PATH)?;
+        let is_pipe = pipe("self", found.as_raw_fd()).is_some();
+        is_pipe.then(|| open(&format!("/proc/self/fd/{}", found.as_raw_fd()), libc::O_NONBLOCK))?
     }
 
     pub(crate) fn is_mpi(&self) -> bool {
@@ -138,9 +162,11 @@ impl Tree {
             member.command = command_lines.next().unwrap_or_default();
             member.kind = classify(&member.name, &member.command, is_trainer);
             member.polls = member.kind != Kind::LoaderWorker && has_file("polls");
-            let wait_channel = || std::fs::read(format!("/proc/{}/wchan", member.process.pid));
-            member.is_waiting =
-                member.kind == Kind::Other && wait_channel().is_ok_and(|name| name == b"do_wait");
+            let wait_channel = || std::fs::read_to_string(format!("/proc/{}/wchan", member.process.pid));
+            member.is_waiting = member.kind == Kind::Other
+                && wait_channel().is_ok_and(|name| name == "do_wait" || name.contains("nanosleep"));
+            member.input = pipe(member.process.pid, 0);
+            member.outputs = [1, 2].into_iter().filter_map(|fd| pipe(member.process.pid, fd)).collect();
         }
         Self::new(members)
     }
@@ -158,11 +184,19 @@ impl Tree {
             .filter(move |other| family.contains(&other.parent) && family.insert(other.process.pid))
     }
 
-    /// The children of a shell that read from one of its pipelines.
-    pub(crate) fn filters(&self, shell: &Member) -> Vec<&Member> {
-        let own = pipe(shell.process, 0);
-        let children = self.members.iter().filter(|member| member.parent == shell.process.pid);
-        children.filter(|child| pipe(child.process, 0).is_some_and(|input| Some(input) != own)).collect()
+    /// The processes that read the output of `writer` as their standard input, directly or later in a pipeline.
+    pub(crate) fn readers<'a>(&'a self, writer: &'a Member) -> Vec<&'a Member> {
+        let (mut readers, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut pending = Vec::from_iter(&writer.outputs);
+        while let Some(pipe) = pending.pop() {
+            if seen.insert(pipe) {
+                for reader in self.members.iter().filter(|member| member.input.as_ref() == Some(pipe)) {
+                    pending.extend(&reader.outputs);
+                    readers.push(reader);
+                }
+            }
+        }
+        readers
     }
 
     /// Whether a process runs, or waits for a CPU or a disk.
@@ -174,13 +208,9 @@ impl Tree {
     /// Whether a process reads from a pipe that none of the others writes to, so that it will reach the end of its input.
     /// `own_input` is the inode of the pipe that the shim writes to.
     pub(crate) fn has_draining_filter(&self, own_input: Option<u64>) -> bool {
-        let outputs = self.members.iter().flat_map(|member| [1, 2].map(|fd| pipe(member.process, fd)));
-        let written: BTreeSet<String> =
-            outputs.chain([own_input.map(|inode| format!("[{inode}]"))]).flatten().collect();
-        self.members
-            .iter()
-            .filter_map(|member| pipe(member.process, 0))
-            .any(|input| !written.contains(&input))
+        let own = own_input.map(|inode| format!("[{inode}]"));
+        let written = BTreeSet::from_iter(self.members.iter().flat_map(|member| &member.outputs).chain(&own));
+        self.members.iter().flat_map(|member| &member.input).any(|input| !written.contains(input))
     }
 }
 
@@ -190,8 +220,8 @@ pub(crate) fn is_running(process: Process) -> bool {
 }
 
 /// The identity of the pipe that a process has open at a descriptor.
-pub(super) fn pipe(process: Process, descriptor: u32) -> Option<String> {
-    let target = std::fs::read_link(format!("/proc/{}/fd/{descriptor}", process.pid)).ok()?;
+fn pipe(pid: impl std::fmt::Display, descriptor: RawFd) -> Option<String> {
+    let target = std::fs::read_link(format!("/proc/{pid}/fd/{descriptor}")).ok()?;
     target.to_str()?.strip_prefix("pipe:").map(str::to_owned)
 }
 
@@ -213,13 +243,9 @@ fn parse_stat(pid: i32, stat: &str) -> Option<Member> {
         parent: field(4)?.try_into().ok()?,
         group: field(5)?.try_into().ok()?,
         name: fields.name.to_owned(),
-        command: String::new(),
-        kind: Kind::Other,
         blocked: field(32)?,
         caught: field(34)?,
-        library_signal: None,
-        polls: false,
-        is_waiting: false,
+        ..Member::default()
     })
 }
 
@@ -232,7 +258,7 @@ fn command_lines(pids: Vec<i32>) -> impl Iterator<Item = String> {
         for pid in pids {
             let mut bytes = Vec::new();
             // The process may have exited.
-            let _ = std::fs::File::open(format!("/proc/{pid}/cmdline"))
+            let _ = File::open(format!("/proc/{pid}/cmdline"))
                 .and_then(|file| file.take(MAX_COMMAND_LINE_BYTES).read_to_end(&mut bytes));
             let _ = sender.send(String::from_utf8_lossy(&bytes).into_owned());
         }

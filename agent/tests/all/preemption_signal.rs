@@ -149,7 +149,19 @@ if len(signals) < 2 and not os.path.exists(name + ".cleaned"):
     Path(name + ".saved").touch()
 "#;
 
-const PIPELINE_FILES: [(&str, &str); 10] = [
+const PIPELINE_FILES: [(&str, &str); 13] = [
+    (
+        "capture.py",
+        "import signal, subprocess, sys\nsignal.signal(signal.SIGTERM, lambda *_: child.terminate())\n\
+         child = subprocess.Popen(sys.argv[1:], stdout=subprocess.PIPE)\nchild.stdout.read()\n\
+         subprocess.run(['sh', 'publish'])",
+    ),
+    (
+        "ignore.py",
+        "import signal, subprocess, sys\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\n\
+         subprocess.run(sys.argv[1:], capture_output=True)\nsubprocess.run(['sh', 'publish'])",
+    ),
+    ("stage.py", "import os, sys\nsys.stdin.read()\nos.system('sh publish')"),
     (
         "forward.py",
         "import signal, subprocess, sys\nsignal.signal(signal.SIGTERM, lambda *_: child.terminate())\n\
@@ -216,8 +228,12 @@ async fn nothing_runs_after_a_preempted_program() {
         "exec python3 -S driver.py python3 -S train.py",
         "exec python3 -S driver.py sh -c 'python3 -S train.py; true'",
         "python3 -S train.py poll && . ./publish",
+        "exec python3 -S capture.py python3 -S train.py",
+        "exec python3 -S ignore.py python3 -S train.py",
+        "python3 -S train.py | python3 -S stage.py",
+        "timeout 1000 python3 -S train.py | cat | python3 -S stage.py",
     ];
-    let cluster = Cluster::start(quick(), &[20]).await;
+    let cluster = Cluster::start(quick(), &[24]).await;
     let dir = cluster.dir.path();
     let jobs = start_pipelines(&cluster, &commands).await;
     for id in &jobs {
@@ -243,15 +259,26 @@ async fn nothing_runs_after_a_preempted_program() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_runs_after_a_stopped_program() {
-    let cluster = Cluster::start(quick(), &[3]).await;
+    let cluster = Cluster::start(quick(), &[8]).await;
     let dir = cluster.dir.path();
-    let commands =
-        ["exec make", "python3 -S train.py && . ./publish", "exec python3 -S forward.py python3 -S train.py"];
-    for id in start_pipelines(&cluster, &commands).await {
+    let commands = [
+        "exec make",
+        "python3 -S train.py && . ./publish",
+        "exec python3 -S forward.py python3 -S train.py",
+        "exec python3 -S capture.py python3 -S train.py",
+        "exec python3 -S ignore.py python3 -S train.py",
+        "exec python3 -S driver.py python3 -S train.py",
+        "python3 -S train.py | python3 -S stage.py",
+        "exec bash continues.sh",
+    ];
+    let jobs = start_pipelines(&cluster, &commands).await;
+    for id in &jobs {
         let request = wire::StopJobRequest { job: id.to_string(), reason: String::new() };
         cluster.client().await.stop_job(request).await.unwrap();
+    }
+    for (id, command) in jobs.into_iter().zip(commands) {
         cluster.wait_state(id, JobState::Stopped).await;
         let exists = |suffix: &str| dir.join(format!("{id}.{suffix}")).exists();
-        assert_eq!((exists("0.saved"), exists("published")), (true, false), "j{id}");
+        assert_eq!((exists("0.saved"), exists("published")), (true, false), "{command}");
     }
 }

@@ -9,6 +9,7 @@ extern crate firefly_console;
 mod attributes;
 mod convert;
 mod delegation;
+mod dependencies;
 mod directory;
 mod download;
 mod enroot;

@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! /.firefly/snapshots/ID/        the copy, and whatever the job writes to relative paths
-//! /.firefly/snapshots/ID.json    the job's id, and the identity of each copied file
+//! /.firefly/snapshots/ID.json    its `Record`
 //! ```
 
 use crate::attributes::Attributes;
 use crate::links::{self, Target};
 use crate::storage::Storage;
 use crate::worktree::{Worktree, commit};
-use crate::{discovered, has_cluster_secret, list_jobs, optional};
+use crate::{dependencies, discovered, has_cluster_secret, list_jobs, optional};
 use anyhow::{Context as _, Result, bail, ensure};
 use firefly_context::Context;
 use firefly_proto::scheduler::{GetJobRequest, JobSpec, ListJobsRequest};
@@ -19,10 +19,10 @@ use fs3_vfs::Vfs;
 use futures::{StreamExt, TryStreamExt, stream};
 use scheduler_job::mount_points;
 use scheduler_job::shared_dir::is_shared;
+use scheduler_job::snapshot::{self, BYTECODE, DEPENDENCIES_FILE, Identity, Origin, PIXI, Record};
 use scheduler_job::store::SNAPSHOTS;
 use scheduler_job::variables::{UV_ENVIRONMENT, UV_ROOT_ENVIRONMENT};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -33,13 +33,6 @@ pub const NEW_SNAPSHOT: &str = "new";
 pub const COMMIT_VARIABLE: &str = "FIREFLY_GIT_COMMIT";
 
 const MAX_CLONES_IN_FLIGHT: usize = 32;
-/// Python's cache belongs to the code beside it.
-const BYTECODE: &str = "__pycache__";
-/// Each pixi command installs the project into the environments in this directory, so a snapshot gets its own.
-const PIXI: &str = ".pixi";
-
-/// A file's inode, size and modification time.
-type Identity = (u64, u64, i128);
 
 fn identity(file: &Attributes) -> Identity {
     (file.inode, file.size, file.mtime_ns)
@@ -53,19 +46,13 @@ fn summary(files: usize, bytes: u64) -> String {
     format!("files: {files}, size: {}", ByteSize(bytes))
 }
 
-#[derive(Serialize, Deserialize)]
-struct Record {
-    job: u64,
-    files: BTreeSet<Identity>,
-}
-
 /// A snapshot whose job is being submitted.
 pub struct Snapshot {
     storage: Storage,
     /// The shared directory with the snapshots from before fs3 was added.
     earlier: Option<Storage>,
     path: PathBuf,
-    files: BTreeSet<Identity>,
+    record: Record,
     summary: String,
 }
 
@@ -83,11 +70,14 @@ impl Snapshot {
             "{}: that needs cluster.toml and a user token, which a job's token cannot replace; pass --no-snapshot",
             failed()
         );
+        // This comes first, because the copy must have the output of a dependency that has just finished.
+        let record =
+            Record { dependencies: dependencies::snapshots(context, spec).await?, ..Record::default() };
         let tree = Worktree::list(&source).await.with_context(failed)?;
         let context = &discovered(context).await.with_context(failed)?;
         let (storage, earlier) = Storage::open(context, "ff run").await.with_context(failed)?;
         let (path, summary) = (new_path(), summary(tree.files.len(), tree.bytes));
-        let mut snapshot = Self { storage, earlier, path, files: BTreeSet::new(), summary };
+        let mut snapshot = Self { storage, earlier, path, record, summary };
         match snapshot.fill(context, &source, &tree).await {
             Ok(links_ignored) => mark_shared_environment(spec, &source, &tree, links_ignored),
             Err(error) => {
@@ -144,7 +134,7 @@ impl Snapshot {
             let paths = tree.files.iter().map(|name| (source.join(name), path.join(name))).collect();
             fs.put(paths, &|_, _| {}).await?;
         }
-        self.record_files().await.map(|()| links_ignored)
+        self.complete(&tree.identities).await.map(|()| links_ignored)
     }
 
     /// Makes a rerun use a new copy of the code in its snapshot, without the files that the earlier job has written.
@@ -156,11 +146,13 @@ impl Snapshot {
             "{}: that needs cluster.toml and a user token, which a job's token cannot replace",
             failed()
         );
+        let record =
+            Record { dependencies: dependencies::snapshots(context, spec).await?, ..Record::default() };
         let context = &discovered(context).await.with_context(failed)?;
         let (storage, earlier) = Storage::open(context, "ff job rerun").await.with_context(failed)?;
         let path = new_path();
-        let mut snapshot = Self { storage, earlier, path, files: BTreeSet::new(), summary: String::new() };
-        if let Err(error) = snapshot.fill_from(&original).await {
+        let mut snapshot = Self { storage, earlier, path, record, summary: String::new() };
+        if let Err(error) = snapshot.fill_from(&original, spec.working_directory.as_ref()).await {
             snapshot.discard().await;
             return Err(error.context(failed()));
         }
@@ -168,7 +160,8 @@ impl Snapshot {
         Ok(snapshot)
     }
 
-    async fn fill_from(&mut self, original: &Path) -> Result<()> {
+    /// A file that the earlier job has changed comes from the working directory, `source`, if it is unchanged there.
+    async fn fill_from(&mut self, original: &Path, source: &Path) -> Result<()> {
         const ADVICE: &str = "pass --snapshot to run the current code instead";
         let (fs, path) = (&self.storage, &self.path);
         let record = optional(fs.read(original.with_extension("json")).await)?;
@@ -194,10 +187,38 @@ impl Snapshot {
                 }
             }
         }
-        ensure!(missing.is_empty(), "{} of its files have been changed or removed; {ADVICE}", missing.len());
+        let mut restored = Vec::new();
+        for inode in missing {
+            // Records of 0.5.0 have no names.
+            let Some(Origin { name, is_dir, identity }) = record.origins.get(&inode) else {
+                bail!("some of its files have been changed or removed; {ADVICE}");
+            };
+            if *is_dir {
+                fs.create_dir_all(path.join(name), 0o755).await?;
+                continue;
+            }
+            let current = source.join(name).symlink_metadata().ok().map(|file| snapshot::identity(&file));
+            let Some((_, size, _)) = current.filter(|_| current == *identity) else {
+                bail!(
+                    "the job has changed or removed {name:?}, and {} no longer has the submitted version; {ADVICE}",
+                    source.display()
+                );
+            };
+            bytes += size;
+            restored.push(name);
+        }
+        self.summary = summary(files.len() + restored.len(), bytes);
         self.copy_files(original, &files).await?;
-        self.summary = summary(files.len(), bytes);
-        self.record_files().await
+        if !restored.is_empty() {
+            fs.put(restored.iter().map(|name| (source.join(name), path.join(name))).collect(), &|_, _| {})
+                .await?;
+        }
+        if self.record.dependencies.is_empty() {
+            self.record.dependencies = record.dependencies;
+        }
+        let origins =
+            record.origins.into_values().filter_map(|origin| Some((origin.name.into(), origin.identity?)));
+        self.complete(&origins.collect()).await
     }
 
     async fn copy_files(&self, original: &Path, names: &[PathBuf]) -> std::io::Result<()> {
@@ -206,9 +227,22 @@ impl Snapshot {
         copies.buffer_unordered(MAX_CLONES_IN_FLIGHT).try_collect().await
     }
 
-    async fn record_files(&mut self) -> Result<()> {
+    /// Records the copied files with the `identities` of their originals, and lists the dependencies for the agent.
+    async fn complete(&mut self, identities: &BTreeMap<PathBuf, Identity>) -> Result<()> {
         self.storage.sync().await?;
-        self.files = walk(&self.storage, &self.path).await?.iter().map(|(_, file)| identity(file)).collect();
+        for (path, file) in walk(&self.storage, &self.path).await? {
+            let name = path.strip_prefix(&self.path)?;
+            self.record.files.insert(identity(&file));
+            let identity = identities.get(name).copied();
+            let origin =
+                name.to_str().map(|name| Origin { name: name.into(), is_dir: file.is_dir, identity });
+            self.record.origins.extend(origin.map(|origin| (file.inode, origin)));
+        }
+        if !self.record.dependencies.is_empty() {
+            let list = self.record.dependencies.join("\n");
+            self.storage.write(self.path.join(DEPENDENCIES_FILE), list.as_bytes()).await?;
+            self.storage.sync().await?;
+        }
         Ok(())
     }
 
@@ -279,7 +313,7 @@ impl Snapshot {
 
     /// Records the snapshot's job, and removes the user's snapshots whose jobs are no longer kept.
     pub async fn keep(self, context: &Context, job: JobId, user: &str) {
-        let Self { storage: fs, earlier, path, files, summary } = self;
+        let Self { storage: fs, earlier, path, record, summary } = self;
         let mounts = mount_points(&context.cluster.mount_source());
         let place = match mounts.iter().map(|mount| mount.join(&path)).find(|path| path.is_dir()) {
             Some(mounted) => mounted.display().to_string(),
@@ -289,7 +323,7 @@ impl Snapshot {
             "ff: {job} runs in a code snapshot ({summary}); files that it writes to relative paths go to {place}"
         );
         let tidy = async {
-            fs.write(path.with_extension("json"), &serde_json::to_vec(&Record { job: job.0, files })?)
+            fs.write(path.with_extension("json"), &serde_json::to_vec(&Record { job: job.0, ..record })?)
                 .await?;
             let uid = fs.attributes(&path).await?.uid;
             for storage in std::iter::once(&fs).chain(&earlier) {
@@ -394,6 +428,7 @@ async fn remove_copies(fs: &Storage, dir: &Path, copied: &BTreeSet<Identity>) ->
             // This fails for a directory with results.
             let _ = fs.remove_dir(&path).await;
         } else if copied.contains(&identity(&file))
+            || path.ends_with(DEPENDENCIES_FILE)
             || path.parent().is_some_and(|dir| dir.ends_with(BYTECODE))
         {
             optional(fs.remove_file(&path).await)?;

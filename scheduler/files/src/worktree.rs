@@ -3,18 +3,18 @@
 use crate::tools::{output, tool};
 use anyhow::{Context as _, Result, ensure};
 use firefly_types::ByteSize;
-use std::collections::BTreeSet;
+use scheduler_job::snapshot::{Identity, MAX_BYTES, MAX_FILES, identity};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-
-const MAX_FILES: usize = 20_000;
-const MAX_BYTES: u64 = 1 << 30;
 
 /// What a snapshot consists of. Paths are relative.
 #[derive(Debug, Default)]
 pub(crate) struct Worktree {
     pub(crate) files: Vec<PathBuf>,
+    /// The identity of each of those files when it was listed.
+    pub(crate) identities: BTreeMap<PathBuf, Identity>,
     pub(crate) links: Vec<PathBuf>,
     /// Each directory comes before those inside it.
     pub(crate) dirs: Vec<PathBuf>,
@@ -77,6 +77,7 @@ impl Worktree {
                     Ok(found) if found.is_symlink() => tree.links.push(path),
                     Ok(found) if found.is_file() => {
                         tree.bytes += found.len();
+                        tree.identities.insert(path.clone(), identity(&found));
                         tree.files.push(path);
                     }
                     Ok(_) => repositories.extend(root.join(&path).join(".git").exists().then_some(path)),

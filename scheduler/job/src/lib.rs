@@ -14,6 +14,7 @@ mod output_names;
 pub mod program;
 mod script;
 pub mod shared_dir;
+pub mod snapshot;
 pub mod steps;
 pub mod store;
 pub mod tasks;

@@ -22,8 +22,10 @@ pub const PIN_PREFIX: &str = "FIREFLY_PIN_";
 /// The variable that holds the paths of a job's code snapshot and of its original, separated by a colon.
 pub const CODE_COPY: &str = "FIREFLY_CODE_COPY";
 /// In a restart, the scheduler sets this to the time since which the job's code must be unchanged, and the checksums of
-/// the files that it has used. The shim adds the other settings of `agent/probe/_firefly_code.py`.
+/// the files that it has used. The shim adds the other settings of `agent/probe/code_check.c`.
 pub const CODE_CHECK: &str = "FIREFLY_CODE_CHECK";
+/// The limit on those checksums. Beyond it, a Python module counts as edited if its change time is new.
+pub const MAX_CODE_DIGESTS: usize = 1_024;
 /// Set in the specification of a job whose code snapshot shares a virtual environment with its original.
 pub const UV_ENVIRONMENT: &str = "FIREFLY_UV_ENVIRONMENT";
 /// The value of [`UV_ENVIRONMENT`] if the only such environment is that of the project in the working directory.

@@ -13,6 +13,7 @@ use scheduler_core::{
     Maintenance, Node, NodeInfo, NodeState, Numbers, Order, Place, RankKey, RankReport, RankSlot, RankState,
     Reported, Usage,
 };
+use scheduler_job::variables::CODE_CHECK;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tonic::Status;
@@ -643,10 +644,10 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
             // The agent refuses to start a rank whose secret variable has no value.
             let decrypt = |name: &String| Some((name.clone(), secrets::decrypt(secret, &job.spec, name)?));
             spec.env.extend(spec.secret_env.iter().filter_map(decrypt));
-            // A variable, because an agent of 0.5.0 only passes it on. The agent's `CODE_CHECK` has the same name.
+            // A variable, because an agent of 0.5.0 only passes it on.
             if let Some(since_ms) = job.code_in_use_since_ms() {
                 let digests = Vec::from_iter(saved.iter().flat_map(|s| &s.code_digests).map(u32::to_string));
-                spec.env.insert("FIREFLY_CODE_CHECK".into(), format!("{since_ms},{}", digests.join(" ")));
+                spec.env.insert(CODE_CHECK.into(), format!("{since_ms},{}", digests.join(" ")));
             }
             Wire::Prepare(wire::PrepareRank {
                 job_id,

@@ -32,8 +32,38 @@ fn a_rerun_starts_clean_keeps_the_first_results_and_takes_overrides() {
     assert_eq!(["j1", "j2"].map(result), ["lr 1\n", "lr 2\n"]);
 
     assert_eq!(rerun("j2 -- sh -c 'echo $LR; echo >> lib/code.sh'").ok(), "2\n");
-    rerun("j3").fails(1, "1 of its files have been changed or removed; pass --snapshot");
-    assert_eq!(rerun("j1 --snapshot").ok(), "new\nlarge\n");
+    rerun("j3").fails(1, "the job has changed or removed \"lib/code.sh\"");
+    assert_eq!(
+        rerun("j1 --snapshot -- sh -c './run.sh; echo echo changed > lib/code.sh; rm run.sh'").ok(),
+        "new\nlarge\n"
+    );
+    // The working directory still has the versions that these jobs have changed.
+    assert_eq!(rerun("j4").ok(), "new\nlarge\n");
+    assert_eq!(rerun("j5").ok(), "new\nlarge\n");
+}
+
+#[test]
+fn a_snapshot_gets_the_output_of_its_dependencies_or_is_refused() {
+    if !is_supported() {
+        return;
+    }
+    let (cluster, mount) = mounted_cluster();
+    let text = "mkdir a; cd a; echo stale > tracked; echo '*.pt' > .gitignore
+        ff job submit --hold --snapshot sh -c 'echo fresh > tracked; mkdir out; echo 1 > out/a.pt; ln -s out/a.pt last' >&2
+        echo edited > code
+        ff job submit --snapshot --after j1 -n 2 sh -c 'cat tracked last code > seen$RANK' >&2
+        ff job submit --snapshot --after j2 sh -c 'cat seen0 seen1; echo 2 >> out/a.pt; cat last' >&2
+        ff job resume j1 >&2; ff job wait j3 >&2; ff job logs j3
+        ff job wait $(ff job rerun j3) >&2; ff job logs j4; cat tracked";
+    let seen = "fresh\n1\nedited\n".repeat(2) + "1\n2\n";
+    assert_eq!(script(&cluster, &mount, text).ok(), seen.repeat(2) + "stale\n");
+    let run = |text: &str| script(&cluster, &mount.join("a"), text);
+    run("ff job submit --hold sh -c 'echo live > tracked'; ff job submit --snapshot --after j5 true")
+        .fails(1, "the output of j5: it has no code snapshot");
+    assert_eq!(
+        run("ff job resume j5 >&2; ff job wait j5 >&2; ff run --snapshot --after j5 cat tracked").ok(),
+        "live\n"
+    );
 }
 
 #[test]
@@ -187,10 +217,11 @@ fn editable_installs_lead_to_the_snapshot_and_a_job_cannot_repoint_them() {
              ff job submit --hold --snapshot $option -- sh -c '. {env}/bin/activate; python run/train.py'
          done
          ff job submit --hold --snapshot -- sh -c 'ff job wait $(ff job submit -o $FIREFLY_SUBMIT_DIR/../nested python run/train.py)'
-         write newer; rm single.py; ff job resume j1; ff job resume j2; ff job resume j3; ff job wait j1 j2 j3"
+         ff job submit --hold --snapshot -- sh -ec 'python -I run/train.py; python -E run/train.py'
+         write newer; rm single.py; for job in j1 j2 j3 j4; do ff job resume $job; done; ff job wait j1 j2 j3 j4"
     ))
     .ok();
-    assert_eq!(sh("ff job logs j1; ff job logs j2; cat ../nested").ok(), "old\n".repeat(12));
+    assert_eq!(sh("ff job logs j1; ff job logs j2; ff job logs j4; cat ../nested").ok(), "old\n".repeat(20));
     sh(&format!("touch single.py; . {env}/bin/activate; ff run --snapshot -- {install}"))
         .fails(1, "cannot install the job's code snapshot");
     assert_eq!(sh(&format!("{env}/bin/python run/train.py")).ok(), "newer\n".repeat(3));
@@ -208,7 +239,9 @@ fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
     let (cluster, mount) = mounted_cluster();
     // Each job's first attempt waits for an edit and fails. A later one prints its version.
     let project = "echo 'V = 1' > model.py; echo 'a: 1' > run.yaml; echo 'import model' > unused.py
-        echo 'true' > inner.sh
+        echo 'V=1' > task1.sh; echo {} > ds_1.json
+        echo 'n=1; bash task$n.sh || true; /bin/true --deepspeed ds_$n.json
+              cp run.yaml state.yaml; echo $FIREFLY_EPOCH >> state.yaml' > inner.sh
         echo 'import model, sys; sys.path.append(\"cache\"); import generated; print(model.V)' > train.py
         echo '[ -e cache ] || { mkdir cache; touch cache/generated.py; } ; python3 train.py; . ./inner.sh
               [ $FIREFLY_EPOCH != 1 ] || { touch started; until [ -e go ]; do sleep 0.05; done; exit 1; }' > run.sh";
@@ -219,6 +252,8 @@ fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
         ("main", "", "echo >> train.py", Some("train.py")),
         ("script", "", "cp run.sh new; echo >> new; touch -r run.sh new; mv new run.sh", Some("run.sh")),
         ("nested", "", "echo >> inner.sh", Some("inner.sh")),
+        ("computed", "", "echo >> task1.sh", Some("task1.sh")),
+        ("json", "", "echo >> ds_1.json", Some("ds_1.json")),
         ("same", "", "chmod +x *; touch *.py *.sh *.yaml; cp model.py new; mv new model.py", None),
         ("settings", "", "echo 'a: 2' > run.yaml", Some("run.yaml")),
         ("allowed", "-e FIREFLY_ALLOW_CODE_CHANGES=1", "echo >> model.py; echo >> run.yaml", None),

@@ -4,7 +4,8 @@ use firefly_proto::scheduler::StepRecord;
 
 pub const MAX_RECORDS: usize = 128;
 const MAX_NAME_BYTES: usize = 64;
-const MAX_NODE_RANGES: usize = 32;
+/// Each range of nodes takes two numbers.
+pub const MAX_RANGE_NUMBERS: usize = 64;
 
 /// Orders the results of steps. As in Slurm, any exit code ranks above a signal.
 pub fn severity(record: &StepRecord) -> (bool, i32) {
@@ -19,7 +20,7 @@ pub fn add(records: &mut Vec<StepRecord>, mut record: StepRecord) {
         records.remove((0..records.len()).min_by_key(value).unwrap_or(0));
     }
     record.name.truncate(record.name.floor_char_boundary(MAX_NAME_BYTES));
-    record.node_ranges.truncate(2 * MAX_NODE_RANGES);
+    record.node_ranges.truncate(MAX_RANGE_NUMBERS);
     records.push(record);
 }
 

@@ -7,6 +7,8 @@ use super::rules::{
 };
 use firefly_proto::scheduler as wire;
 use prost::Message;
+use scheduler_job::steps::records::{MAX_RANGE_NUMBERS, MAX_RECORDS};
+use scheduler_job::variables::MAX_CODE_DIGESTS;
 use wire::agent_report::Report;
 
 pub(super) const MAX_NAME_BYTES: usize = 255;
@@ -151,10 +153,10 @@ limits! {
         stall: Optional(Nested),
         storage_fault: LABEL,
         network_fault: LABEL,
-        steps: First(128, Nested),
-        code_digests: First(1_024, Number),
+        steps: First(MAX_RECORDS, Nested),
+        code_digests: First(MAX_CODE_DIGESTS, Number),
     }
-    StepRecord { name: LABEL, node_ranges: First(64, Number) }
+    StepRecord { name: LABEL, node_ranges: First(MAX_RANGE_NUMBERS, Number) }
     Stall { group: LABEL, operation: LABEL, waiting_for: First(32, Number) }
     AgentLog { chunks: Entries(MAX_MESSAGE_BYTES / 2, Nested) }
     LogChunk { line: DATA }

@@ -1,0 +1,52 @@
+//! The dependencies of a job with a code snapshot, whose output a copy taken at submission would lack.
+//!
+//! The agent copies what a dependency has written into a snapshot of its own. Its writes to the working directory
+//! cannot be told from the user's edits, so such a dependency is refused.
+
+use anyhow::{Context as _, Result, bail};
+use firefly_context::{Context, sentence};
+use firefly_proto::scheduler::{GetJobRequest, JobSpec, JobState};
+use firefly_types::JobId;
+use std::collections::BTreeSet;
+use std::path::Path;
+
+/// The IDs of the snapshots whose output the job is to get when it starts.
+pub(crate) async fn snapshots(context: &Context, spec: &JobSpec) -> Result<Vec<String>> {
+    if spec.after.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (mut scheduler, user) = (context.scheduler().await?, crate::user_of(context).await?);
+    let (directory, mut found) = (Path::new(&spec.working_directory), BTreeSet::new());
+    for after in &spec.after {
+        let name = if after.job.is_empty() { JobId(after.job_id).to_string() } else { after.job.clone() };
+        let reply = scheduler.get_job(GetJobRequest { job: name.clone() }).await;
+        let job =
+            reply.map_err(|status| sentence(&status)).with_context(|| format!("cannot wait for {name}"))?;
+        let job = job.into_inner();
+        let is_over = matches!(job.state(), JobState::Succeeded | JobState::Failed | JobState::Stopped);
+        let Some(other) = job.spec else { continue };
+        let theirs = Path::new(&other.working_directory);
+        let id = other.snapshot.rsplit_once('/').map(|(_, id)| id);
+        let is_related = directory.starts_with(theirs) || theirs.starts_with(directory);
+        let cause = match id {
+            _ if !is_related || other.working_directory.is_empty() => continue,
+            None if is_over => continue,
+            None => "it has no code snapshot, and may still change the working directory",
+            Some(_) if theirs != directory || other.user != user => {
+                "it has the code snapshot of another directory or user"
+            }
+            Some(_) if !is_over && (after.start || after.corresponding) => {
+                "it may still be running when this job starts"
+            }
+            Some(id) => {
+                found.insert(id.to_owned());
+                continue;
+            }
+        };
+        bail!(
+            "cannot give the job's code snapshot the output of {name}: {cause}; submit both jobs with --no-snapshot, or \
+             both with --snapshot from one directory and with a dependency on the end of {name}"
+        );
+    }
+    Ok(Vec::from_iter(found))
+}
