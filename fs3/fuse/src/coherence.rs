@@ -110,7 +110,8 @@ impl Core {
         if purpose != Purpose::Change && inode.kind() == InodeKind::File {
             self.force_attributes(inode).await;
         }
-        let needs_refresh = self.known.pages.should_refresh(inode, purpose);
+        let needs_refresh = self.known.pages.should_refresh(inode, purpose)
+            && !(purpose == Purpose::Attributes && self.spare_locked_pages(inode));
         if needs_refresh {
             self.refresh_pages(inode).await;
         }

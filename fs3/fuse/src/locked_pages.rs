@@ -2,7 +2,8 @@
 
 use crate::fs::Core;
 use crate::kernel::FopenFlags;
-use fs3_client::{FsError, cancel};
+use crate::page_cache::Purpose;
+use fs3_client::{FsError, Inode, cancel};
 use std::time::Duration;
 
 /// Interval between checks of a file's locked pages.
@@ -21,6 +22,20 @@ impl Core {
             cancel::check()?;
         }
         Ok(())
+    }
+
+    /// Call it before a reply to `stat` or a listing. If a new time would make the kernel wait for locked pages, the
+    /// kernel passes the reply on without applying it, and the next read drops the pages. Returns whether it does.
+    pub(crate) fn spare_locked_pages(&self, inode: &Inode) -> bool {
+        let pages = &self.known.pages;
+        let is_spared = self.has_locked_pages(inode.inode_id)
+            && pages.should_refresh(inode, Purpose::Attributes)
+            // A program may map as much as `stat` has reported.
+            && pages.has_size_of(inode);
+        if is_spared {
+            self.drop_attributes(inode.inode_id);
+        }
+        is_spared
     }
 
     /// As [`Core::wait_for_locked_pages`], for the `answer` to an open with `flags`. Returns the answer to send.

@@ -400,6 +400,7 @@ impl Core {
                     let name = Name { parent: dir.id, name: name.as_bytes() };
                     self.known.named(inode.inode_id, name, left.min(self.options.entry_ttl));
                     self.locations.record_lookup(&inode, name);
+                    self.spare_locked_pages(&inode);
                     (attr(&inode), self.attr_ttl(&inode, left))
                 }
                 // Of "." and ".." the kernel takes name and number only.

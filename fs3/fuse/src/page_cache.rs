@@ -138,6 +138,10 @@ impl PageCache {
         self.with(inode.inode_id, |file| file.is_outdated(inode)).unwrap_or(false)
     }
 
+    pub(crate) fn has_size_of(&self, inode: &Inode) -> bool {
+        self.with(inode.inode_id, |file| file.max_size == inode.length).unwrap_or(false)
+    }
+
     /// Whether a refresh is needed, and can replace a reply with these attributes.
     pub(crate) fn should_refresh(&self, inode: &Inode, purpose: Purpose) -> bool {
         let decide = |file: &mut CachedFile| {

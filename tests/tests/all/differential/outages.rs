@@ -10,12 +10,12 @@ use fs3_client::{Credentials, Fs3};
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::runtime::Runtime;
 
 const PAUSED: [&str; 2] = ["storage-3", "storage-4"];
@@ -102,11 +102,14 @@ impl Outage<'_> {
         for Blocked { child, name, script } in &mut self.programs {
             let (process, file) =
                 (PathBuf::from(format!("/proc/{}", child.id())), self.run.mounts[0].join(&name));
-            eventually_within(TIMEOUT, "the program waits", || {
+            // The kernel names an open file like this once a busy mount has invalidated all directory entries.
+            let names = [file.clone(), file.with_file_name(format!("{name} (deleted)"))];
+            eventually_within(TIMEOUT, &format!("`{script}` waits for {name}"), || {
                 assert!(!has_ended(child), "`{script}` has ended in the outage");
                 let mut open = fs::read_dir(process.join("fd")).unwrap().flatten();
-                let is_open =
-                    open.any(|descriptor| fs::read_link(descriptor.path()).is_ok_and(|path| path == file));
+                let is_open = open.any(|descriptor| {
+                    fs::read_link(descriptor.path()).is_ok_and(|path| names.contains(&path))
+                });
                 // `dd` may be waiting in the `close` of its output.
                 (is_open || !process.join("fd/1").is_symlink())
                     && !observe(fs::read_to_string(process.join("stat")).unwrap()).contains(") R ")
@@ -151,6 +154,19 @@ impl Outage<'_> {
         self.start("truncate -s +1 $1", name.to_owned());
         self.await_blocked();
         self.kill(first);
+    }
+
+    /// Another node changes the attributes of a file whose pages a living reader keeps locked.
+    fn list_beside_a_reader(&self, name: &str) {
+        let (run, name) = (self.run.clone(), name.to_owned());
+        let list = move || {
+            let time = SystemTime::UNIX_EPOCH + Duration::from_secs(1 << 30);
+            run.compare(1, |dir| File::open(dir.join(&name))?.set_modified(time));
+            let mut entries = fs::read_dir(&run.mounts[0]).unwrap().map(Result::unwrap);
+            let entry = entries.find(|entry| entry.file_name() == *name).unwrap();
+            assert_eq!(entry.metadata().unwrap().modified().unwrap(), time);
+        };
+        join("a listing and `stat` complete", std::thread::spawn(list));
     }
 }
 
@@ -223,6 +239,7 @@ fn run(seed: u64, scripts: &[(&[Script], usize)]) {
     scripts.into_iter().zip(late.clone()).for_each(|(script, name)| outage.start(script, name));
     outage.await_blocked();
     outage.work(healthy.split_off(healthy.len() - 5), 1);
+    outage.list_beside_a_reader(&contested);
     outage.open_beside_a_reader(&contested);
 
     // The first two stay in place: the contested reader survives, and the stream does not.
