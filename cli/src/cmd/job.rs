@@ -176,7 +176,7 @@ pub enum JobCommand {
         /// New priority, a name or a number; see `ff run --help`
         #[arg(allow_negative_numbers = true, value_parser = scheduler_client::priority, required_unless_present = "rank")]
         priority: Option<i32>,
-        /// New position among the owner's jobs of the same priority; lower starts first
+        /// New rank among the owner's jobs of the same priority. Lower starts first, and new jobs have 0
         #[arg(long, allow_negative_numbers = true, value_name = "N")]
         rank: Option<i32>,
     },

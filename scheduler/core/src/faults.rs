@@ -333,7 +333,8 @@ impl Core {
                 for job in jobs {
                     // The others finish first: the window opens for them when they end.
                     if self.jobs.get(&job).is_some_and(|j| j.spec.suspendable) {
-                        let reason = format!("maintenance of {node}: {}", window.reason);
+                        let colon = if window.reason.is_empty() { "" } else { ": " };
+                        let reason = format!("maintenance of {node}{colon}{}", window.reason);
                         self.suspend(job, reason, false, now, out);
                     }
                 }

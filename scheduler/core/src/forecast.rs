@@ -1,4 +1,4 @@
-//! The forecast of the order and the times in which queued jobs start.
+//! The forecast of the order and the times in which pending jobs start.
 //!
 //! It is a dry run: a copy of the core takes the events that follow if nothing new arrives, so the
 //! forecast comes from the very decisions that start jobs. Ranks start and stop at once, and each
@@ -6,8 +6,9 @@
 //! happen, and the starts after that have a position but no time.
 
 use crate::event::{Answer, Decision, Event, Order, RankReport, Reported};
-use crate::job::{Exit, Stage};
+use crate::job::{Exit, JobState, Stage};
 use crate::policy::Policy;
+use crate::shared_spec::SharedSpec;
 use crate::spec::JobSpec;
 use crate::state::Core;
 use crate::time::{Now, millis};
@@ -30,14 +31,16 @@ const NEVER: Nanos = Nanos(u64::MAX);
 /// When and where a job is expected to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpectedStart {
-    /// Its position among the queued jobs of its group, from 1.
+    /// Its position among the pending jobs of its group, from 1.
     pub position: u32,
     /// `None` if it depends on a job without a time limit.
     pub unix_ms: Option<u64>,
     pub nodes: Vec<NodeId>,
+    /// The one of them whose maintenance ends at that time.
+    pub maintained: Option<NodeId>,
 }
 
-/// The queued jobs that start within a dry run.
+/// The pending jobs that start within a dry run.
 pub type Forecast = BTreeMap<JobId, ExpectedStart>;
 
 /// A copy of the core that can run ahead on another thread.
@@ -50,6 +53,8 @@ pub struct DryRun {
     ends: BTreeSet<(Nanos, JobId, AttemptEpoch)>,
     /// The end of [`MAX_LOOKAHEAD`]. `None` once a job without a limit has been taken to end.
     lookahead: Option<Nanos>,
+    /// The end of each planned maintenance, with each of its nodes.
+    maintenance_ends: BTreeSet<(u64, NodeId)>,
 }
 
 impl Core {
@@ -107,16 +112,20 @@ impl Core {
             ..*self
         };
         let lookahead = Some(now.mono.after(MAX_LOOKAHEAD));
-        DryRun { core, now, ordered: VecDeque::new(), ends: BTreeSet::new(), lookahead }
+        let maintenance_ends =
+            self.windows.values().flat_map(|w| w.nodes.iter().map(|node| (w.until_unix_ms, *node))).collect();
+        DryRun { core, now, ordered: VecDeque::new(), ends: BTreeSet::new(), lookahead, maintenance_ends }
     }
 }
 
 impl DryRun {
-    /// The starts of the queued jobs.
+    /// The starts of the pending jobs, including those that wait for another job or for a time.
     pub fn forecast(mut self) -> Forecast {
-        let queued = self.core.queue.jobs().collect();
+        let is_pending = |id: &JobId| self.core.job(*id).is_some_and(|job| job.state == JobState::Pending);
+        let pending =
+            self.core.queue.jobs().chain(self.core.waiting.iter().copied().filter(is_pending)).collect();
         let decisions = self.core.step(Event::Tick, self.now);
-        self.run(queued, decisions)
+        self.run(pending, decisions)
     }
 
     /// The id and the start of a job, or of the first job of an array, if it were submitted now.
@@ -134,6 +143,7 @@ impl DryRun {
         for id in self.core.active.clone() {
             self.follow(id);
         }
+        self.remove_pins();
         loop {
             work += 1 + decisions.len() + if decisions.is_empty() { 0 } else { self.core.active.len() / 8 };
             for decision in decisions {
@@ -148,8 +158,13 @@ impl DryRun {
                     *position += 1;
                     self.lookahead = self.lookahead.map(|_| self.now.mono.after(MAX_LOOKAHEAD));
                     let unix_ms = self.lookahead.map(|_| self.now.unix_ms);
-                    let nodes = job.attempt().into_iter().flat_map(|a| &a.seats).map(|s| s.node).collect();
-                    forecast.insert(id, ExpectedStart { position: *position, unix_ms, nodes });
+                    let nodes =
+                        Vec::from_iter(job.attempt().into_iter().flat_map(|a| &a.seats).map(|s| s.node));
+                    let maintained = nodes
+                        .iter()
+                        .copied()
+                        .find(|node| self.maintenance_ends.contains(&(self.now.unix_ms, *node)));
+                    forecast.insert(id, ExpectedStart { position: *position, unix_ms, nodes, maintained });
                 }
             }
             if awaited.is_empty() || work >= MAX_WORK {
@@ -157,6 +172,17 @@ impl DryRun {
             }
             let Some(event) = self.next_event() else { return forecast };
             decisions = self.core.step(event, self.now);
+        }
+    }
+
+    /// Nobody takes snapshots in a dry run, so no job may wait for them.
+    fn remove_pins(&mut self) {
+        let mut by_array = BTreeMap::new();
+        for id in &self.core.waiting {
+            if let Some(job) = self.core.jobs.get_mut(id).filter(|job| !job.spec.pins.is_empty()) {
+                let unpinned = || SharedSpec::from(JobSpec { pins: Vec::new(), ..(*job.spec).clone() });
+                job.spec = by_array.entry(job.spec.address()).or_insert_with(unpinned).clone();
+            }
         }
     }
 
@@ -238,7 +264,7 @@ fn exit(code: i32) -> Reported {
 #[cfg(test)]
 mod tests {
     use crate::unit_tests::{Bench, spec};
-    use crate::{Event, HOUR_MS, JobSpec, Policy, Preset};
+    use crate::{After, Dependency, Event, HOUR_MS, JobSpec, Maintenance, Pin, Policy, Preset};
     use firefly_types::{JobId, NodeId};
 
     /// Submits a job with a time limit in hours. 0 means none.
@@ -290,6 +316,43 @@ mod tests {
         assert_eq!(expected(JobSpec { begin_unix_ms, ..spec(1, 1, 0, 0) }), Some((1, 7, 1)));
         assert_eq!(expected(JobSpec { hold: true, ..spec(1, 1, 0, 0) }), None);
         assert_eq!(expected(spec(3, 1, 0, 0)), None);
+    }
+
+    #[test]
+    fn jobs_that_wait_for_a_job_or_a_time_have_their_places() {
+        let mut b = Bench::with(Policy::default(), &[1]);
+        let running = submit(&mut b, 1, 1, 1);
+        b.run(running);
+        let hour = JobSpec { time_limit_ms: HOUR_MS, ..spec(1, 1, 0, 0) };
+        let after = vec![Dependency::on(running, After::Success)];
+        let pins = vec![Pin { path: "/data".into(), ..Pin::default() }];
+        let jobs = [
+            JobSpec { after, pins, ..hour.clone() },
+            JobSpec { begin_unix_ms: b.now.unix_ms + 5 * HOUR_MS, ..hour.clone() },
+            JobSpec { hold: true, ..hour.clone() },
+            hour,
+        ];
+        let jobs = jobs.map(|spec| b.submit_spec(spec));
+        assert_eq!(starts(&b, jobs), [Some((1, Some(1))), Some((3, Some(5))), None, Some((2, Some(2)))]);
+    }
+
+    #[test]
+    fn a_start_names_the_maintenance_that_it_waits_for() {
+        let mut b = Bench::with(Policy::default(), &[1, 1]);
+        let running = submit(&mut b, 1, 1, 2);
+        b.run(running);
+        let [from_unix_ms, until_unix_ms] = [1, 4].map(|hours| b.now.unix_ms + hours * HOUR_MS);
+        let nodes = [NodeId(2)].into();
+        b.step(Event::Maintain(Maintenance {
+            id: 1,
+            nodes,
+            from_unix_ms,
+            until_unix_ms,
+            reason: "fan".into(),
+        }));
+        let jobs = [(); 2].map(|()| submit(&mut b, 2, 1, 1));
+        let forecast = b.core.dry_run(b.now).forecast();
+        assert_eq!(jobs.map(|id| forecast[&id].maintained), [Some(NodeId(2)), None]);
     }
 
     #[test]

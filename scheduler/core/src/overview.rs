@@ -2,7 +2,7 @@
 
 use crate::amount::Amount;
 use crate::forecast::Forecast;
-use crate::job::Stage;
+use crate::job::{JobState, Stage};
 use crate::node::{Node, NodeState};
 use crate::state::Core;
 use crate::time::Now;
@@ -103,10 +103,15 @@ impl Core {
         *part = part.plus(&rest);
     }
 
-    /// The queued jobs of a group: first those that the forecast reaches, and then the others as the policy's rules
-    /// sort them now, which predicts nothing.
+    /// The pending jobs of a group that the forecast reaches, and then the other queued jobs as the policy's rules sort
+    /// them now, which predicts nothing.
     pub fn queue_order(&self, group: &str, forecast: &Forecast, now: Now) -> Vec<JobId> {
         let mut jobs = self.queue.in_order(group, |user| self.users.turn(user, now.mono).rounded());
+        let is_waiting = |id: &JobId| {
+            self.waiting.contains(id)
+                && self.job(*id).is_some_and(|job| job.state == JobState::Pending && job.spec.group == group)
+        };
+        jobs.extend(forecast.keys().copied().filter(is_waiting));
         jobs.sort_by_cached_key(|id| forecast.get(id).map_or(u32::MAX, |start| start.position));
         jobs
     }

@@ -316,7 +316,12 @@ impl Core {
         self.queue.len()
     }
 
-    /// Whether a job is among them.
+    /// How many more are held, or wait for another job or for a time.
+    pub fn blocked(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Whether a job waits only for resources.
     pub fn is_queued(&self, id: JobId) -> bool {
         self.queue.contains(id)
     }

@@ -112,7 +112,7 @@ export const nodes = {
         ["cores in use", (node) => `${(node.usage?.cores ?? 0).toFixed(1)} / ${node.cores}`, "number widest"],
         ["memory in use", (node) => `${bytes(node.usage?.memory ?? 0)} / ${bytes(node.memory)}`, "number widest"],
         ["jobs", (node) => [node.jobs.map((/** @type {string} */ job) => [jobLink(job), " "]), node.others > 0 && `${node.others} ${node.jobs.length ? "more" : "of other users"}`]],
-        ["reason", (node) => [node.reason || (node.silent > 0 ? `no heartbeat for ${duration(node.silent)}` : ""), node.slow && el("div", {}, node.slow)]],
+        ["reason", (node) => [node.reason || (node.silent > 0 ? `no heartbeat for ${duration(node.silent)}` : node.warnings.join("; ")), node.slow && el("div", {}, node.slow)]],
         ...(me.steers_nodes ? [/** @type {import("./parts.js").Column} */ (["", (/** @type {any} */ node) => actions(node, place), "short"])] : []),
       ], list.nodes),
       planned(list.windows, place),

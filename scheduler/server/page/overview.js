@@ -37,9 +37,9 @@ export const overview = {
   title: "Overview",
   every: 3000,
   load: async ({ signal }) => Object.assign({}, ...await Promise.all([ask("/api/overview", { signal }), ask("/api/health", { signal })])),
-  show: (site) => {
+  show: (site, place) => {
     const tile = (/** @type {string} */ address, /** @type {number} */ number, /** @type {string} */ what) =>
-      el("li", {}, el("a", { href: address }, el("strong", {}, count(number)), what));
+      el("li", {}, el("a", { href: address }, el("strong", {}, count(number)), place.me.only_own ? `of yours ${what}` : what));
     const problems = [...site.stalled.map((/** @type {any} */ job) => ({ ...job, kind: "stalled" })),
       ...site.failed.map((/** @type {any} */ job) => ({ ...job, kind: "failed" }))];
     return [

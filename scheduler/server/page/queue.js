@@ -43,7 +43,7 @@ function line(group, place) {
     return [arrow("↑", "up", at > 0, own[at - 1]?.id), " ", arrow("↓", "down", at < own.length - 1, own[at + 2]?.id ?? null)];
   };
   return [
-    el("h2", {}, group.group || "Nodes without a group", " ", el("span", { class: "quiet" }, `${count(group.waiting)} waiting for resources`)),
+    el("h2", {}, group.group || "Nodes without a group", " ", el("span", { class: "quiet" }, `${count(group.waiting)} waiting`)),
     table(`Queue of ${group.group || "nodes without a group"}`, [
       ["position", ([at]) => at && count(at), "short widest"],
       ["job", ([, job]) => link(job, job.job), "short wide"],

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tonic::Status;
 
-/// How long a forecast is reused, for each queued job and each node, because copying them blocks the actor. A small
+/// How long a forecast is reused, for each pending job and each node, because copying them blocks the actor. A small
 /// cluster's forecast is thus always current, and that of 50,000 jobs on 10,000 nodes is up to 6 s old.
 const MAX_AGE_PER_ENTRY: Duration = Duration::from_micros(100);
 
@@ -35,8 +35,9 @@ impl Forecasts {
             return Ok(forecast.clone());
         }
         let copy = |View { core, now, .. }: View<'_>| {
-            let entries = u32::try_from(core.queued() + core.nodes().count()).unwrap_or(u32::MAX);
-            (core.queued() > 0).then(|| (Instant::now() + MAX_AGE_PER_ENTRY * entries, core.dry_run(now)))
+            let pending = core.queued() + core.blocked();
+            let entries = u32::try_from(pending + core.nodes().count()).unwrap_or(u32::MAX);
+            (pending > 0).then(|| (Instant::now() + MAX_AGE_PER_ENTRY * entries, core.dry_run(now)))
         };
         let Some((expiry, dry_run)) = self.actor.query(copy).await? else { return Ok(Arc::default()) };
         let forecast = Arc::new(run(dry_run, DryRun::forecast).await?);
@@ -64,6 +65,11 @@ async fn run<T: Send + 'static>(
 ) -> Result<T, Status> {
     let failed = |error| status(ErrorKind::Internal, format!("cannot forecast the queue: {error}"));
     tokio::task::spawn_blocking(|| run(dry_run)).await.map_err(failed)
+}
+
+/// The id, if the job can have a forecast.
+pub(crate) fn if_pending(view: View<'_>, id: JobId) -> Option<JobId> {
+    view.core.job(id).filter(|job| job.state == JobState::Pending).map(|job| job.id)
 }
 
 /// The first of some jobs to start. A job may have started since the forecast.
@@ -98,6 +104,8 @@ fn sentence(id: JobId, forecast: &Forecast, view: View<'_>) -> Option<(String, O
         position => format!("number {position} in the queue{after}"),
     };
     let wait = start.unix_ms.map(|at| at.saturating_sub(view.now.unix_ms).div_ceil(1_000));
-    let time = wait.map(|s| format!(", and starts in {s} s if jobs run until their time limits"));
+    let cause =
+        start.maintained.map(|node| format!(", after the maintenance of {node},")).unwrap_or_default();
+    let time = wait.map(|s| format!(", and starts in {s} s{cause} if jobs run until their time limits"));
     Some((format!("it is {place}{}", time.unwrap_or_default()), start.unix_ms))
 }

@@ -212,13 +212,15 @@ mod tests {
             let found = Selection::find(&core, wanted, &Caller::person("ann", role));
             found.map(|s| s.label(&core)).map_err(|e| e.code())
         };
-        // A name resolves to the newest visible job, so Bob's does not hide Ann's.
+        // A name resolves to the caller's newest job, so Bob's does not hide Ann's.
         assert_eq!(find(Role::User, "train").unwrap(), "j1");
         assert_eq!(find(Role::User, "j1[1]").unwrap(), "j1[1]");
         for others in ["j3", "4", "j3[0]", "3_1"] {
             assert_eq!(find(Role::User, others), Err(tonic::Code::PermissionDenied), "{others}");
             assert!(find(Role::Operator, others).is_ok());
         }
-        assert_eq!(find(Role::Operator, "train").unwrap(), "j3");
+        assert_eq!(find(Role::Operator, "train").unwrap(), "j1");
+        let without_own = Selection::find(&core, "train", &Caller::person("olga", Role::Operator));
+        assert_eq!(without_own.unwrap().label(&core), "j3");
     }
 }

@@ -6,7 +6,7 @@ use crate::arrays::{self, selected_to};
 use crate::auth::{AuditEntry, Caller, Gate, Kind, New, Role, TokenRequest, fresh};
 use crate::convert::{self, Detail, listed_to, nodes_to, window_to};
 use crate::follow::Follow;
-use crate::forecast::Forecasts;
+use crate::forecast::{self, Forecasts};
 use crate::health::{self, HealthSource};
 use crate::input::{Feed, Inputs};
 use crate::listing;
@@ -548,7 +548,7 @@ impl Scheduler for Service {
                 } else {
                     reply.lines.extend(view.diagnoses.stall_lines(id, view.now));
                 }
-                Some((reply, view.core.is_queued(id).then_some(id)))
+                Some((reply, forecast::if_pending(view, id)))
             })
         };
         let (mut reply, queued) = self.actor.query(look).await??.unwrap_or_default();

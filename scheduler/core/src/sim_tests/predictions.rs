@@ -153,12 +153,13 @@ impl Site {
         }
     }
 
-    /// The first starts of the queued jobs from now on.
+    /// The first starts of the pending jobs from now on.
     fn following_starts(&mut self) -> Vec<(JobId, u64)> {
-        let mut queued = Vec::from_iter(self.queued().iter().map(|job| job.id));
+        let pending = self.bench.core.jobs().filter(|job| job.state == JobState::Pending);
+        let mut pending = Vec::from_iter(pending.map(|job| job.id));
         self.starts.clear();
         self.run(Nanos(u64::MAX));
-        let is_first = |(job, _): &(JobId, u64)| queued.extract_if(.., |id| id == job).count() > 0;
+        let is_first = |(job, _): &(JobId, u64)| pending.extract_if(.., |id| id == job).count() > 0;
         self.starts.drain(..).filter(is_first).collect()
     }
 }

@@ -73,7 +73,7 @@ impl Audit {
     /// Appends an entry. Returns it as stored, and the number of the evicted entry, if any.
     pub(crate) fn note(&mut self, mut entry: AuditEntry, unix_ms: u64) -> (Arc<AuditEntry>, Option<u64>) {
         for text in [&mut entry.user, &mut entry.to, &mut entry.owner, &mut entry.detail] {
-            *text = text.chars().filter(|c| !c.is_control()).take(MAX_TEXT_CHARS).collect();
+            *text = firefly_types::text::visible(text).chars().take(MAX_TEXT_CHARS).collect();
         }
         let entry = Arc::new(AuditEntry { number: self.next.max(1), unix_ms, ..entry });
         self.put(entry.clone());
@@ -126,7 +126,7 @@ mod tests {
         assert_eq!(found("", 3), [2, 1]);
         assert_eq!((found("j12", 0), found("j1", 0), found("ann", 0)), (vec![3, 2], vec![1], vec![3, 1]));
         assert_eq!(audit.newest("", 0, |entry| entry.user == "bob").count(), 2);
-        assert_eq!(audit.entries[&4].to, "n1<b>", "one line");
+        assert_eq!(audit.entries[&4].to, r"n1\n<b>", "one line");
         // Numbering continues after a restart.
         let mut again = Audit::of(audit.entries.values().map(|entry| (**entry).clone()).collect());
         assert_eq!(again.note(entry("ann", "j2"), 6).0.number, 5);

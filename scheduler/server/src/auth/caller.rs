@@ -110,9 +110,9 @@ impl Caller {
         if self.only_own() { Box::new(core.jobs_of(&self.user)) } else { Box::new(core.jobs()) }
     }
 
-    /// The newest visible job with this name.
+    /// The newest visible job with this name. An operator's own comes first, because users share names such as `python`.
     pub(crate) fn job_named<'a>(&self, core: &'a Core, name: &str) -> Option<&'a Job> {
-        self.jobs(core).rev().find(|job| job.spec.name == name)
+        core.jobs_of(&self.user).rev().chain(self.jobs(core).rev()).find(|job| job.spec.name == name)
     }
 
     /// The id of the user token behind this request or its web session. 0 means the cluster secret.

@@ -8,6 +8,7 @@ use crate::actor::View;
 use crate::arrays::{self, selected_to};
 use crate::auth::Caller;
 use crate::convert::{self, Detail, state_word};
+use crate::forecast;
 use crate::select::Selection;
 use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
@@ -93,7 +94,7 @@ fn current(view: View<'_>, wanted: &str, caller: &Caller) -> Result<(Value, Opti
     if let (Value::Object(value), Value::Object(more)) = (&mut value, more) {
         value.extend(more);
     }
-    Ok((value, view.core.is_queued(first).then_some(first)))
+    Ok((value, forecast::if_pending(view, first)))
 }
 
 /// Whether the caller may rerun a job. A rerun has the uid of the caller, so anyone else would run
@@ -202,7 +203,7 @@ fn change_text(change: &wire::Change, view: View<'_>) -> String {
         "quota" if change.jobs.is_empty() => format!("Raise the quota of {}.", change.user),
         "quota" => format!("Wait for {jobs} to end, or raise the quota of {}.", change.user),
         "free" if change.jobs.is_empty() => String::new(),
-        "free" => format!("{jobs} must release {}.", counted(change.nodes.len(), "node")),
+        "free" => format!("{jobs} must release resources."),
         "proof" => format!("{} must reconnect or time out.", counted(change.nodes.len(), "node")),
         "wait" => "No action is needed.".into(),
         "more-nodes" => {

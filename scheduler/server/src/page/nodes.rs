@@ -90,6 +90,7 @@ pub(super) fn node_line(node: &Node, view: View<'_>, caller: &Caller) -> Value {
         "others": node.jobs().count() - jobs.len(),
         "silent": if wire.state == "lost" { wire.silent_ms } else { 0 },
         "reason": wire.reason,
+        "warnings": Vec::from_iter(wire.checks.iter().map(|c| format!("{} {}: {}", c.name, c.state, c.evidence))),
         "slow": wire.slow_evidence,
     })
 }

@@ -62,13 +62,12 @@ pub(super) fn all(view: View<'_>, forecast: &Forecast, wanted: &ListFilter, call
     let waits = |job: &&Job| {
         matches!(job.state, JobState::Pending | JobState::Held) && !queued.contains(&job.id) && is_shown(job)
     };
-    let mut seen = HashSet::new();
-    let others = view.core.jobs().filter(waits).filter(|job| seen.insert(job.array_or_id()));
-    let others: Vec<JobId> = others.map(Job::array_or_id).collect();
-    let shown = others.iter().skip(from).take(PAGE_ROWS);
-    let rows: Vec<Value> =
-        shown.filter_map(|first| line(*first, view.core.members(*first).map(|j| j.id).collect())).collect();
-    json!({ "groups": groups, "others": rows, "others_found": others.len(), "from": from, "page": PAGE_ROWS })
+    let others = Vec::from_iter(view.core.jobs().filter(waits).map(|job| job.id));
+    let others = entries(view.core, &others, |_| true);
+    let others_found = others.len();
+    let shown = others.into_iter().skip(from).take(PAGE_ROWS);
+    let rows: Vec<Value> = shown.filter_map(|(first, jobs)| line(first, jobs)).collect();
+    json!({ "groups": groups, "others": rows, "others_found": others_found, "from": from, "page": PAGE_ROWS })
 }
 
 /// Moves a job before another job of the same owner, or behind all of them.
@@ -122,7 +121,7 @@ fn moved(
     line.sort_by_cached_key(rank);
     let ranks: Vec<(JobId, i32)> = line.iter().map(|entry| (entry.0, rank(entry))).collect();
     let changed = ranked(&ranks, moves, before).ok_or_else(|| {
-        not_now("cannot move the job: both jobs must be queued, with the same user and priority")
+        not_now("cannot move the job: both jobs must be in the queue, with the same user and priority")
     })?;
     let events = changed.iter().flat_map(|(first, rank)| {
         let jobs =
@@ -144,20 +143,17 @@ fn ranked(line: &[(JobId, i32)], moves: JobId, before: Option<JobId>) -> Option<
         Some(before) => order.iter().position(|(id, _)| *id == before)?,
         None => order.len(),
     };
-    order.insert(at, own);
-    // Earlier entries keep their ranks.
-    let mut min_rank = at.checked_sub(1).map_or(i32::MIN, |last| order[last].1.saturating_add(1));
+    // Later entries keep their ranks. None is raised above 0, the rank of a new job, unless an earlier one has such a rank.
+    let last_rank = order.last().map_or(0, |(_, rank)| (*rank).max(0));
+    let mut max_rank = order.get(at).map_or(last_rank, |(_, next)| next.saturating_sub(1));
+    order.truncate(at);
     let mut changed = Vec::new();
-    for (i, (id, rank)) in order.into_iter().enumerate().skip(at) {
-        // The moved job takes the rank just below the next one, if that is free.
-        let wanted = match line.iter().find(|(id, _)| Some(*id) == before) {
-            Some((_, next)) if i == at => next.saturating_sub(1).max(min_rank),
-            _ => rank.max(min_rank),
-        };
+    for (id, rank) in order.into_iter().chain([own]).rev() {
+        let wanted = if id == moves { max_rank } else { rank.min(max_rank) };
         if wanted != rank {
             changed.push((id, wanted));
         }
-        min_rank = wanted.saturating_add(1);
+        max_rank = wanted.saturating_sub(1);
     }
     Some(changed)
 }
@@ -192,15 +188,17 @@ mod tests {
                 wanted.insert(at, moves);
             }
             prop_assert_eq!(after(&line, &changed), wanted);
+            // A job that is submitted later must not overtake them.
+            prop_assert!(line.iter().any(|(_, rank)| *rank > 0) || changed.iter().all(|(_, rank)| *rank <= 0));
         }
     }
 
     #[test]
-    fn most_moves_change_one_rank() {
+    fn a_move_changes_few_ranks() {
         let line = [(JobId(1), 0), (JobId(2), 5), (JobId(3), 9)];
         assert_eq!(ranked(&line, JobId(3), Some(JobId(1))), Some(vec![(JobId(3), -1)]));
         assert_eq!(ranked(&line, JobId(3), Some(JobId(2))), Some(vec![(JobId(3), 4)]));
-        assert_eq!(ranked(&line, JobId(1), None), Some(vec![(JobId(1), 10)]));
+        assert_eq!(ranked(&line, JobId(1), None), Some(vec![(JobId(1), 9), (JobId(3), 8)]));
         assert_eq!(ranked(&line, JobId(4), None), None);
         assert_eq!(ranked(&line, JobId(1), Some(JobId(4))), None);
     }

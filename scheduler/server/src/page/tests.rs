@@ -139,6 +139,21 @@ fn by_id(job: u64) -> wire::GetJobRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_operator_holds_one_job_of_her_own_array_by_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let bench = Bench::start(dir.path(), Policy::default()).await;
+    let (_, token) = bench.token("olga", Role::Operator).await;
+    let own = submit(&mut bench.person(&token), wire::JobSpec { array: 3, ..job("sweep", "") }, "").await;
+    submit(&mut bench.member(), wire::JobSpec { array: 3, ..job("sweep", "bob") }, "").await;
+    let session = bench.log_in(&token).await;
+    assert_eq!(bench.post("/api/jobs/sweep%5B1%5D/hold", &session, "{}").await.0, 200);
+    let (_, queue) = bench.get("/api/queue", &session).await;
+    let row = &queue["others"][0];
+    assert_eq!((&row["job"], &row["state"]), (&format!("j{own}[1]").into(), &"held".into()), "{queue}");
+    bench.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_web_ui_has_the_limits_of_grpc() {
     let dir = tempfile::tempdir().unwrap();
     let bench = Bench::start(dir.path(), Policy { max_streams_per_user: 1, ..Policy::default() }).await;
