@@ -80,6 +80,8 @@ pub(super) struct Callers {
     traced: BTreeSet<Process>,
     /// The shells that got the SIGTERM of a stop, by the ID of the child whose exit starts their trap.
     trapping: BTreeMap<i32, Process>,
+    /// The read ends of the programs' output at a stop. A program must not fail to save because its reader has died.
+    pub(super) outputs: Vec<File>,
     /// The IDs of the processes that are held at their exit.
     held: BTreeSet<i32>,
     /// Whether a program may have stopped early. Until then, callers continue as usual.
@@ -155,7 +157,7 @@ impl Callers {
                 let caller = self.callers.entry(reader.process).or_default();
                 (caller.writer, caller.is_shell) = (Some(writer), reader.kind == Kind::Shell);
                 caller.may_continue = !caller.is_shell;
-                caller.input = caller.input.take().or_else(|| reader.open_input());
+                caller.input = caller.input.take().or_else(|| reader.open_other_end(0));
             }
         }
         writers

@@ -62,6 +62,7 @@ impl Shim {
     pub(super) fn watch_wrappers(&mut self) {
         let tree = self.tree();
         for program in tree.programs(Signal::TERM, Evidence::Specific) {
+            self.callers.outputs.extend([1, 2].into_iter().filter_map(|fd| program.open_other_end(fd)));
             if tree.ancestors(program).any(|ancestor| ancestor.kind == Kind::Other) {
                 self.callers.is_interrupted = true;
                 self.callers.watch(&tree, program, self.prepare.nodes > 1);

@@ -3,7 +3,7 @@
 use crate::sys::{self, Process};
 use firefly_types::procfs::{StatFields, read_stat};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
+use std::fs::{DirEntry, File};
 use std::io::Read;
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
@@ -88,7 +88,7 @@ pub(crate) struct Member {
     pub(crate) library_signal: Option<i32>,
     /// Whether it asks `firefly.job` for preemption requests.
     pub(crate) polls: bool,
-    /// Its main thread waits for a child, or sleeps as it would between checks of one.
+    /// It waits for the exit of a child.
     pub(crate) is_waiting: bool,
     /// The identities of the pipes at its standard input, and at its standard output and standard error.
     pub(crate) input: Option<String>,
@@ -104,13 +104,17 @@ impl Member {
         FILTERS.contains(&self.name.as_str())
     }
 
-    /// Opens the pipe at its standard input for writing.
-    pub(crate) fn open_input(&self) -> Option<File> {
-        let open = |path: &str, flags| File::options().write(true).custom_flags(flags).open(path).ok();
-        // The process may have put another file there, which must not be opened with this process's rights.
-        let found = open(&format!("/proc/{}/fd/0", self.process.pid), libc::O_PATH)?;
-        let is_pipe = pipe("self", found.as_raw_fd()).is_some();
-        is_pipe.then(|| open(&format!("/proc/self/fd/{}", found.as_raw_fd()), libc::O_NONBLOCK))?
+    /// Opens the other end of the pipe at one of its standard descriptors.
+    pub(crate) fn open_other_end(&self, descriptor: RawFd) -> Option<File> {
+        let open = |path: &str, flags| {
+            File::options().read(descriptor != 0).write(descriptor == 0).custom_flags(flags).open(path).ok()
+        };
+        // Any other file may be on a hung mount.
+        pipe(self.process.pid, descriptor)?;
+        // The process may since have put another file there, which must not be opened with this process's rights.
+        let found = open(&format!("/proc/{}/fd/{descriptor}", self.process.pid), libc::O_PATH)?;
+        pipe("self", found.as_raw_fd())?;
+        open(&format!("/proc/self/fd/{}", found.as_raw_fd()), libc::O_NONBLOCK)
     }
 
     pub(crate) fn is_mpi(&self) -> bool {
@@ -162,9 +166,7 @@ impl Tree {
             member.command = command_lines.next().unwrap_or_default();
             member.kind = classify(&member.name, &member.command, is_trainer);
             member.polls = member.kind != Kind::LoaderWorker && has_file("polls");
-            let wait_channel = || std::fs::read_to_string(format!("/proc/{}/wchan", member.process.pid));
-            member.is_waiting = member.kind == Kind::Other
-                && wait_channel().is_ok_and(|name| name == "do_wait" || name.contains("nanosleep"));
+            member.is_waiting = member.kind == Kind::Other && is_waiting(member.process.pid);
             member.input = pipe(member.process.pid, 0);
             member.outputs = [1, 2].into_iter().filter_map(|fd| pipe(member.process.pid, fd)).collect();
         }
@@ -217,6 +219,18 @@ impl Tree {
 /// Unlike [`sys::exists`], this is false for a process that has exited and waits for its parent.
 pub(crate) fn is_running(process: Process) -> bool {
     read_member(process.pid).is_some_and(|member| member.process == process)
+}
+
+/// Whether a thread or an event loop of a process waits for a child, or the process sleeps as between checks of one.
+fn is_waiting(pid: i32) -> bool {
+    let entries = |name| std::fs::read_dir(format!("/proc/{pid}/{name}")).into_iter().flatten().flatten();
+    let channel = |thread: &Path| std::fs::read_to_string(thread.join("wchan")).unwrap_or_default();
+    let main = channel(format!("/proc/{pid}").as_ref());
+    let is_pidfd =
+        |fd: DirEntry| fd.path().read_link().is_ok_and(|to| to.as_os_str() == "anon_inode:[pidfd]");
+    main.contains("nanosleep")
+        || entries("task").any(|thread| channel(&thread.path()) == "do_wait")
+        || (main.contains("poll") && entries("fd").any(is_pidfd))
 }
 
 /// The identity of the pipe that a process has open at a descriptor.

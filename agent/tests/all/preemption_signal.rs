@@ -128,7 +128,7 @@ async fn a_job_in_which_one_rank_polls_gets_a_signal_only_on_request() {
     }
 }
 
-/// It prints more than a pipe holds while it saves. With the argument `poll`, it uses `firefly.job`.
+/// It prints more than a pipe holds while it saves, unless it gets `short`. With the argument `poll`, it uses `firefly.job`.
 const SAVER: &str = r#"
 import os, signal, sys, time
 from pathlib import Path
@@ -144,12 +144,19 @@ should_suspend()
 Path(name + ".ready").touch()
 while not should_suspend():
     time.sleep(0.02)
-print("." * 100_000, "saved", flush=True)
+print("." * (1 if "short" in sys.argv else 100_000), "saved", flush=True)
 if len(signals) < 2 and not os.path.exists(name + ".cleaned"):
     Path(name + ".saved").touch()
 "#;
 
-const PIPELINE_FILES: [(&str, &str); 13] = [
+const PIPELINE_FILES: [(&str, &str); 14] = [
+    (
+        "events.py",
+        "import asyncio, os, sys\nasync def main():\n \
+         asyncio.get_running_loop().add_signal_handler(15, lambda: child.terminate())\n \
+         child = await asyncio.create_subprocess_exec(*sys.argv[1:])\n \
+         await child.wait()\n os.system('sh publish')\nasyncio.run(main())",
+    ),
     (
         "capture.py",
         "import signal, subprocess, sys\nsignal.signal(signal.SIGTERM, lambda *_: child.terminate())\n\
@@ -231,9 +238,10 @@ async fn nothing_runs_after_a_preempted_program() {
         "exec python3 -S capture.py python3 -S train.py",
         "exec python3 -S ignore.py python3 -S train.py",
         "python3 -S train.py | python3 -S stage.py",
+        "exec python3 -S events.py python3 -S train.py",
         "timeout 1000 python3 -S train.py | cat | python3 -S stage.py",
     ];
-    let cluster = Cluster::start(quick(), &[24]).await;
+    let cluster = Cluster::start(quick(), &[25]).await;
     let dir = cluster.dir.path();
     let jobs = start_pipelines(&cluster, &commands).await;
     for id in &jobs {
@@ -259,7 +267,7 @@ async fn nothing_runs_after_a_preempted_program() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_runs_after_a_stopped_program() {
-    let cluster = Cluster::start(quick(), &[8]).await;
+    let cluster = Cluster::start(quick(), &[9]).await;
     let dir = cluster.dir.path();
     let commands = [
         "exec make",
@@ -270,6 +278,7 @@ async fn nothing_runs_after_a_stopped_program() {
         "exec python3 -S driver.py python3 -S train.py",
         "python3 -S train.py | python3 -S stage.py",
         "exec bash continues.sh",
+        "log=$(python3 -S train.py short); . ./publish",
     ];
     let jobs = start_pipelines(&cluster, &commands).await;
     for id in &jobs {
