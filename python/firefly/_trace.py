@@ -189,6 +189,8 @@ def record_arguments() -> None:
             text = _URL_USER.sub("://***@", word)[:_MAX_ARGUMENT_LENGTH] if index else os.path.basename(word)
             text = _SECRET_TAIL.sub(r"\1***", text)
         previous = "" if "=" in word else word
+        # The reader of a trace drops control characters.
+        text = "".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in text)
         for piece in pieces(text):
             track.record(piece, time, time, index)
 

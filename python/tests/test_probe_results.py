@@ -92,10 +92,10 @@ def test_arguments_are_recorded_without_secrets(ranks, tmp_path):  # noqa: F811
     def program():
         os.environ.update(FIREFLY_JOB_ID="1", FIREFLY_SECRET_ENV="OWN", OWN="hidden-1")
         sys.argv = ["/a/t.py", "--max-tokens", "5", "--hf-token", "hidden-2", "api_key=3", "xhidden-1", "s3://a:b@c/d"]
-        sys.argv += ["--use-token", "--lr=1", '{"a": 1, "key": "4"}', "http://h/x?sig=5"]
+        sys.argv += ["--use-token", "--lr=1", '{"a": 1, "key": "4"}', "http://h/x?sig=5", "a\nb"]
         train(*trainable())
 
     ranks(program)
     expected = "t.py --max-tokens 5 --hf-token *** api_key=*** *** s3://***@c/d"
-    expected += ' --use-token --lr=1 {"a": 1, "key":*** http://h/x?***'
+    expected += r' --use-token --lr=1 {"a": 1, "key":*** http://h/x?*** a\nb'
     assert " ".join(dict(probed.tracks(tmp_path))["arguments"]) == expected
