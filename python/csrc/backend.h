@@ -34,10 +34,9 @@ class FireflyBackend : public c10d::Backend {
   // The group was asked for by two names, as in "cpu:gloo,cuda:nccl": this is the second.
   void serveAlso(const std::string& name) {
     ncclOnDevices_ = isNccl(name);
-    if (ncclOnDevices_) ffr_comm_sum_per_node(comm().get(), 1);
   }
 
-  // Later sums of device tensors follow the canonical tree, whatever the group's name.
+  // Later sums of device tensors follow the canonical tree, whatever FIREFLY_REDUCE_GPU_SUMS says.
   void sumCanonically() {
     settle();
     ffr_comm_sum_per_node(comm().get(), 0);
@@ -93,7 +92,6 @@ class FireflyBackend : public c10d::Backend {
     ffr_stats peers{};
     peers.struct_size = sizeof peers;
     spansNodes_ = ffr_comm_stats(comm, &peers) == FFR_OK && peers.remote_peers > 0;
-    if (isNccl(name_)) ffr_comm_sum_per_node(comm, 1); // NCCL's users expect its traffic, and no canonical order
     init();
     Live::add(holder_);
   }
@@ -748,7 +746,6 @@ class FireflyBackend : public c10d::Backend {
   // Keeps invalid data from reaching other ranks, which get the cause instead of a timeout.
   void abortAfterFailure() {
     if (!Failure::breaks(number_)) return;
-    Failure::markRaised(); // by the caller
     const auto reason = "an earlier collective on device tensors failed: " + Failure::cause().value_or("");
     if (const auto comm = held()) ffr_comm_abort(comm.get(), reason.c_str());
   }

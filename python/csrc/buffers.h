@@ -88,6 +88,14 @@ inline Tensor readable(const Tensor& tensor, const char* op) {
   return tensor.resolve_conj().resolve_neg().contiguous();
 }
 
+// A digest of the memory order of a tensor that is not row-major. It is never 0.
+inline uint16_t layoutOf(const Tensor& tensor) {
+  uint64_t digest = 0;
+  for (int64_t dim = 0; dim < tensor.dim(); dim++)
+    if (tensor.size(dim) > 1) digest = (digest * 1000003 + tensor.size(dim)) * 1000003 + tensor.stride(dim);
+  return digest % UINT16_MAX + 1;
+}
+
 // One operation before it is submitted.
 struct Call {
   ffr_args args{};
@@ -131,6 +139,8 @@ struct Call {
     TORCH_CHECK_VALUE(
         type == tensor.scalar_type(), "ffreduce ", name, ": tensors of different types: ", type,
         " and ", tensor.scalar_type());
+    // Only channels_last device tensors get here uncopied. The ranks compare their layouts, because a copy needs a kernel.
+    if (!tensor.is_contiguous()) args.tag = layoutOf(tensor);
     const uint64_t size = tensor.element_size();
     char* base = elements ? static_cast<char*>(tensor.data_ptr()) + offset * size : nullptr;
     return {base, elements * element(tensor, moved, name).units};

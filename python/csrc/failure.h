@@ -9,7 +9,6 @@
 
 #include <atomic>
 #include <cstdio>
-#include <cstdlib>
 #include <mutex>
 #include <optional>
 #include <string>
@@ -28,14 +27,12 @@ class Failure {
     all.lastBrokenGroup = all.groups.load();
   }
 
-  // A stream-ordered collective has failed, and no call is waiting to raise that. The process must not exit with 0.
-  static void markUnraised(const std::string& cause) {
-    static const int registered = on_exit(failAtExit, nullptr);
-    if (!state().unraisedIn.exchange(getpid()) || registered != 0) fprintf(stderr, "ffreduce: %s\n", cause.c_str());
-  }
-
-  static void markRaised() {
-    state().unraisedIn = 0;
+  // For a failed stream-ordered collective. Kernels that use its output are enqueued already, and the program may be
+  // waiting to copy and save their results. No exception can stop that, so the process ends, as it does with NCCL.
+  [[noreturn]] static void endProcess(const std::string& cause) {
+    dprintf(STDERR_FILENO, "ffreduce: %s\nffreduce: exiting with 1, so that the invalid output is not used. To get an "
+            "exception instead, unset FIREFLY_REDUCE_STREAMS\n", cause.c_str());
+    _exit(1);
   }
 
   // The first failure since clear().
@@ -48,7 +45,6 @@ class Failure {
     State& all = state();
     std::lock_guard<std::mutex> lock(all.mutex);
     all.cause.reset();
-    all.unraisedIn = 0;
     all.lastBrokenGroup = 0;
     all.raiseAtShutdown = false;
   }
@@ -74,15 +70,7 @@ class Failure {
     std::optional<std::string> cause;
     std::atomic<uint64_t> groups{0}, lastBrokenGroup{0};
     bool raiseAtShutdown = false;
-    std::atomic<pid_t> unraisedIn{0};
   };
-
-  static void failAtExit(int status, void*) {
-    if (status != 0 || state().unraisedIn != getpid()) return;
-    fputs("ffreduce: exiting with 1, because results computed since the failed collective are invalid\n", stderr);
-    fflush(nullptr);
-    _exit(1);
-  }
 
   // Never destroyed: operations may fail after static destructors have run.
   static State& state() {

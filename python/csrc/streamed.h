@@ -18,8 +18,8 @@ class StreamedOutcome : public PartedWork {
     auto outcome = c10::intrusive_ptr<StreamedOutcome>::reclaim(static_cast<StreamedOutcome*>(context));
     insideCallback([&] {
       const std::exception_ptr error = status == FFR_OK ? nullptr : asException(status, message);
-      if (error) Failure::record(firstLineOf(error), !outcome->shared_->aborted);
-      if (error && !outcome->shared_->aborted) Failure::markUnraised(firstLineOf(error));
+      if (error && !outcome->shared_->aborted) Failure::endProcess(firstLineOf(error));
+      if (error) Failure::record(firstLineOf(error), false);
       outcome->endParts(1, error);
       outcome.reset();
     });
@@ -55,10 +55,8 @@ class StreamedWork : public c10d::Work {
   bool wait(milliseconds timeout) override {
     if (timeout != kNoTimeout) outcome_->waitForCompletion(timeout, "collective");
     synchronize();
-    const std::exception_ptr error = exception();
-    if (!error) return true;
-    Failure::markRaised();
-    std::rethrow_exception(error);
+    if (const std::exception_ptr error = exception()) std::rethrow_exception(error);
+    return true;
   }
 
   // The allocator may reuse the tensors for work behind this wait.
@@ -105,11 +103,9 @@ class Streamer {
     const std::string setting = variable ? variable : "";
     TORCH_CHECK_VALUE(
         setting.empty() || setting == "0" || setting == "1", "FIREFLY_REDUCE_STREAMS must be 0 or 1, not \"", setting, "\"");
-    if (setting == "0" || !device.is_cuda()) return nullptr;
+    if (setting != "1" || !device.is_cuda()) return nullptr;
     ffr_streams* streams = nullptr;
-    const ffr_status status = ffr_streams_create(comm, device.index(), setting.empty(), &streams);
-    // Without the setting, a missing CUDA driver only means another vendor.
-    if (status != FFR_OK && (setting == "1" || status == FFR_ERR_INVALID)) {
+    if (ffr_streams_create(comm, device.index(), false, &streams) != FFR_OK) {
       TORCH_WARN_ONCE("ffreduce: collectives on ", device, " will block the host: ", lastError());
     }
     return streams ? std::make_shared<Streamer>(streams, device) : nullptr;

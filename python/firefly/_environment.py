@@ -1,32 +1,17 @@
 """Settings that trainers make for other backends: what is honoured, by whom, and a warning for the rest.
 
-    honoured by the core     NCCL_SOCKET_IFNAME, NCCL_SOCKET_FAMILY, GLOO_SOCKET_IFNAME, NCCL_SHM_DISABLE,
-                             NCCL_IB_DISABLE, NCCL_IB_HCA, NCCL_IB_SL, NCCL_IB_TC, NCCL_IB_TIMEOUT,
-                             NCCL_IB_RETRY_CNT
-    honoured here            NCCL_DEBUG=INFO|TRACE (a line per group), NCCL_DEBUG_FILE
+    left to the core         NCCL's settings for the network and the log, and GLOO_SOCKET_IFNAME
     honoured by torch        what its flight recorder reads
     always so with ffreduce  errors are raised, waits block
     everything else          has no effect, and is named once
 """
 
 import os
-import socket
-import sys
 import warnings
 
-CORE = {
-    "NCCL_SOCKET_IFNAME",
-    "NCCL_SOCKET_FAMILY",
-    "GLOO_SOCKET_IFNAME",
-    "NCCL_SHM_DISABLE",
-    "NCCL_IB_DISABLE",
-    "NCCL_IB_HCA",
-    "NCCL_IB_SL",
-    "NCCL_IB_TC",
-    "NCCL_IB_TIMEOUT",
-    "NCCL_IB_RETRY_CNT",
-}
-HERE = {"NCCL_DEBUG", "NCCL_DEBUG_FILE"}
+CORE = {"GLOO_SOCKET_IFNAME", "NCCL_SHM_DISABLE", "NCCL_CONF_FILE", "NCCL_DEBUG", "NCCL_DEBUG_FILE"}
+# reduce/src/network.rs honours or reports these, also in NCCL's files.
+NETWORK_PREFIXES = ("NCCL_IB_", "NCCL_SOCKET_", "NCCL_NET", "NCCL_NSOCKS_", "NCCL_OOB_", "NCCL_CROSS_NIC", "NCCL_PSK")
 TORCH = {
     "TORCH_NCCL_TRACE_BUFFER_SIZE",
     "TORCH_NCCL_DUMP_ON_TIMEOUT",
@@ -49,11 +34,12 @@ _warned = False
 
 def without_effect(environment) -> list[str]:
     """The settings in `environment` that ffreduce does not follow, sorted."""
-    known = CORE | HERE | TORCH | ALWAYS
+    known = CORE | TORCH | ALWAYS
     return sorted(
         name
         for name, value in environment.items()
         if value and name.startswith(("NCCL_", "TORCH_NCCL_", "GLOO_")) and name not in known
+        if not name.startswith(NETWORK_PREFIXES)
     )
 
 
@@ -97,22 +83,3 @@ def warn_of_options(options) -> None:
     names = options_without_effect(options)
     if names:
         warnings.warn(f"these pg_options have no effect on ffreduce: {', '.join(names)}", stacklevel=4)
-
-
-def announce(backend, name: str, group: str, seconds: float) -> None:
-    """One line about a new group, where NCCL_DEBUG asks for it."""
-    if os.environ.get("NCCL_DEBUG", "").upper() not in ("INFO", "TRACE"):
-        return
-    stats = backend.stats()
-    line = (
-        f"{socket.gethostname()}:{os.getpid()} ffreduce INFO rank {backend.rank()} of {backend.size()} in group "
-        f"{group!r} asked for as {name!r}: transport {stats['transport']}, {stats['local_peers']} ranks through "
-        f"shared memory, {stats['remote_peers']} through the network, formed in {seconds:.3f} s"
-    )
-    path = os.environ.get("NCCL_DEBUG_FILE")
-    if path:
-        path = path.replace("%h", socket.gethostname()).replace("%p", str(os.getpid()))
-        with open(path, "a") as file:
-            print(line, file=file)
-    else:
-        print(line, file=sys.stderr, flush=True)

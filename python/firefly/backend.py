@@ -1,7 +1,6 @@
 """The torch.distributed backend `ffreduce`: registration, names, counters."""
 
 import atexit
-import time
 from datetime import timedelta
 
 import torch
@@ -72,7 +71,6 @@ def _creator(name: str):
         timeout = options.timeout
         if not isinstance(timeout, timedelta):
             timeout = timedelta(seconds=float(timeout))
-        started = time.monotonic()
         native = _native()
         backend = _serving(options.process_group, native)
         if backend is not None:
@@ -91,7 +89,6 @@ def _creator(name: str):
                 backend = native.FireflyBackend(
                     options.store, options.group_rank, options.group_size, timeout, name, options.group_id, shares
                 )
-        _environment.announce(backend, name, options.group_id, time.monotonic() - started)
         return _intra_node.assign(options, backend_options, backend) if hybrid else backend
 
     return create

@@ -1,4 +1,5 @@
 /* One rank of a program that knows only nccl.h: nccl_program RANK RANKS SCENARIO. It prints one line. */
+#include <math.h>
 #include <nccl.h>
 #include <signal.h>
 #include <stdio.h>
@@ -18,8 +19,8 @@ static float *whole, *block, *host;
 static void collectives(void) {
     CHECK(ncclAllReduce(whole, whole, ranks * BLOCK, ncclFloat, ncclSum, comm, streams[0]));
     /* NCCL orders the calls of a communicator, also between streams. */
-    CHECK(ncclBroadcast(whole, whole, 10, ncclFloat, 0, comm, streams[1]));
-    CHECK(ncclReduceScatter(whole, block, BLOCK, ncclFloat, ncclMax, comm, streams[0]));
+    CHECK(ncclBcast(whole, 10, ncclFloat, 0, comm, streams[1]));
+    CHECK(ncclReduceScatter(whole, block, BLOCK, ncclFloat, ncclAvg, comm, streams[0]));
     /* Only two ranks have a batch. */
     if (rank < 2) CHECK(ncclGroupStart());
     if (rank == 0) CHECK(ncclSend(block, 10, ncclFloat, 1, comm, streams[1]));
@@ -35,28 +36,51 @@ static void collectives(void) {
     CHECK(cudaMemcpyAsync(host, whole, ranks * BLOCK * sizeof(float), cudaMemcpyDeviceToHost, streams[1]));
     int wrong = 0;
     for (int i = 0; i < ranks * BLOCK; i++) wrong += host[i] != i % 251 * ranks * (ranks + 1) / 2;
-    printf("%d wrong\n", wrong);
+    /* NCCL's maximum ignores a NaN. */
+    const float own = rank == 1 ? NAN : rank;
+    CHECK(cudaMemcpyAsync(whole, &own, sizeof own, cudaMemcpyHostToDevice, streams[1]));
+    CHECK(ncclAllReduce(whole, whole, ranks * BLOCK, ncclFloat, ncclMax, comm, streams[1]));
+    CHECK(cudaMemcpyAsync(host, whole, sizeof own, cudaMemcpyDeviceToHost, streams[1]));
+    printf("%d wrong\n", wrong + isnan(host[0]));
 }
 
-static void death(int polls) {
-    ncclResult_t error = ncclSuccess;
+static void death(const char *scenario) {
     if (rank == 1) usleep(300000), raise(SIGKILL);
-    error = ncclAllReduce(whole, whole, ranks * BLOCK, ncclFloat, ncclSum, comm, streams[0]);
+    ncclResult_t error = ncclAllReduce(whole, whole, ranks * BLOCK, ncclFloat, ncclSum, comm, streams[0]);
     const int enqueued = !error;
-    if (!polls) CHECK(cudaStreamSynchronize(streams[0]));
-    while (!error) CHECK(ncclCommGetAsyncError(comm, &error));
+    if (!strcmp(scenario, "death") && enqueued) {
+        CHECK(cudaStreamSynchronize(streams[0]));
+        puts("the stream continued");
+        exit(0);
+    }
+    if (!strcmp(scenario, "death-destroyed") && enqueued) error = ncclCommDestroy(comm);
+    else while (!error) CHECK(ncclCommGetAsyncError(comm, &error));
     usleep(100000);
-    const int ran_on = polls && enqueued && cudaStreamQuery(streams[0]) == cudaSuccess;
+    const int ran_on = enqueued && cudaStreamQuery(streams[0]) == cudaSuccess;
     CHECK(ncclCommAbort(comm));
     CHECK(cudaStreamSynchronize(streams[0]));
     printf("error %d%s: %s\n", error, ran_on ? " after the stream went on" : "", ncclGetLastError(NULL));
+}
+
+/* Rank 0 passes the ID in a file. */
+static ncclUniqueId shared_id(void) {
+    ncclUniqueId id;
+    FILE *file;
+    CHECK(chdir(getenv("FIREFLY_CUDA_STANDIN")));
+    if (rank == 0) {
+        CHECK(ncclGetUniqueId(&id));
+        file = fopen("id.part", "w");
+        CHECK(fwrite(&id, sizeof id, 1, file) != 1 || fclose(file) || rename("id.part", "id"));
+    }
+    while (!(file = fopen("id", "r"))) usleep(1000);
+    CHECK(fread(&id, sizeof id, 1, file) != 1 || fclose(file));
+    return id;
 }
 
 int main(int count, char **arguments) {
     if (count != 4) return 2;
     rank = atoi(arguments[1]), ranks = atoi(arguments[2]);
     const size_t bytes = (ranks * BLOCK + 10) * sizeof(float);
-    ncclUniqueId id = {"program"};
     CHECK(cudaSetDevice(rank));
     for (int i = 0; i < 2; i++) CHECK(cudaStreamCreateWithFlags(&streams[i], cudaStreamNonBlocking));
     CHECK(cudaMalloc((void **)&whole, bytes));
@@ -64,9 +88,9 @@ int main(int count, char **arguments) {
     host = malloc(bytes);
     for (int i = 0; i < ranks * BLOCK; i++) host[i] = i % 251 * (rank + 1);
     CHECK(cudaMemcpyAsync(whole, host, bytes, cudaMemcpyHostToDevice, streams[0]));
-    CHECK(ncclCommInitRank(&comm, ranks, id, rank));
+    CHECK(ncclCommInitRank(&comm, ranks, shared_id(), rank));
     CHECK(ncclAllReduce(whole, block, 1, ncclFloat, ncclSum, comm, streams[0]));
-    if (!strncmp(arguments[3], "death", 5)) return death(!strcmp(arguments[3], "death-polled")), 0;
+    if (!strncmp(arguments[3], "death", 5)) return death(arguments[3]), 0;
     if (!strcmp(arguments[3], "stall")) return sleep(3), 0;
     collectives();
     /* Many programs exit without this. */

@@ -537,7 +537,7 @@ def test_what_has_no_effect_on_the_native_part_reaches_the_log_once():
             return log.read() + "".join(str(warning.message) for warning in caught)
 
     for log in run(2, body):
-        for text in ["ffreduce: NCCL_IB_HCA=nosuch matches no adapter", "ffreduce: NCCL_IB_SL=many has no", "`config=`"]:
+        for text in ["ffreduce: NCCL_IB_HCA==nosuch matches no adapter", "ffreduce: NCCL_IB_SL=many has no", "`config=`"]:
             assert log.count(text) == 1, log
 
 

@@ -35,6 +35,7 @@ def our_signatures():
     text = "".join(path.read_text() for path in SOURCE.glob("*.rs"))
     declared = re.findall(r'(?:extern "C" fn |real!\()(nccl\w+)\(([^()]*)\)', text)
     signatures = {(name, widths(arguments, "c_int")) for name, arguments in declared}
+    signatures |= {(name, widths(arguments, "c_int")) for name, arguments in re.findall(r"^    (nccl\w+)\((.*?)\)", text, re.MULTILINE)}
     for plain, configured, arguments in re.findall(r"\[(nccl\w+) ?(\w*)\] \((.*)\)", text):
         signatures |= {(plain, widths(arguments, "c_int") + "pp"), (configured or plain, widths(arguments, "c_int") + "pp" + "p" * bool(configured))}
     for plain, configured, op in re.findall(r"(nccl\w+) \| (nccl\w+)\((op)?\)", text):
@@ -90,14 +91,55 @@ def test_the_real_nccl_is_found_when_it_is_not_global():
     assert (result.stdout, result.stderr) == ("0 0 5\n", "")
 
 
-@pytest.fixture(scope="module")
-def program(tmp_path_factory):
+def test_the_real_nccl_leaves_the_offers_bytes_of_an_id_unused():
+    script = (
+        f"import ctypes; real = ctypes.CDLL({str(PACKAGES / 'nvidia/nccl/lib/libnccl.so.2')!r})\n"
+        "for library in real, ctypes.CDLL(None):\n"
+        "    id = ctypes.create_string_buffer(128)\n"
+        "    print(library.ncclGetUniqueId(id), any(id[:64]), id[64:].strip(b'\\0 ').decode())"
+    )
+    environment = os.environ | {"LD_PRELOAD": str(LIBRARY), "FIREFLY_NCCL": "nccl", "NCCL_SOCKET_IFNAME": "lo"}
+    result = subprocess.run([sys.executable, "-c", script], env=environment, capture_output=True, text=True, check=True)
+    assert result.stdout == '0 True \n0 True {"Err":"Forced"}\n', result.stderr
+
+
+def compiled(name, directory):
     """It is linked against the real libraries, which the stand-in then overrides."""
-    output = tmp_path_factory.mktemp("nccl") / "program"
+    output = directory.mktemp("nccl") / name
     libraries = [PACKAGES / "nvidia/nccl/lib/libnccl.so.2", next(PACKAGES.glob("nvidia/*/lib/libcudart.so.*"))]
     options = [*(f"-isystem{path}" for path in cuda_includes(PACKAGES)), *(f"-Wl,-rpath,{path.parent}" for path in libraries)]
-    subprocess.run(["cc", "-Wall", "-Werror", HERE / "nccl_program.c", "-o", output, *options, *libraries], check=True)
+    subprocess.run(["cc", "-Wall", "-Werror", "-fPIC", HERE / f"{name}.c", "-o", output, *options, *libraries], check=True)
     return output
+
+
+@pytest.fixture(scope="module")
+def program(tmp_path_factory):
+    return compiled("nccl_program", tmp_path_factory)
+
+
+@pytest.fixture(scope="module")
+def random_programs(tmp_path_factory):
+    return compiled("nccl_random_programs", tmp_path_factory)
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.parametrize("mode", ["without the library", "nccl", "auto", "ffreduce", "verify"])
+def test_random_programs_behave_as_without_the_library(mode, ranks, random_programs, tmp_path):
+    """FIREFLY_GPU_SEEDS is a number of seeds, or a range such as 17:18."""
+    seeds = range(*map(int, os.environ.get("FIREFLY_GPU_SEEDS", "20").split(":")))
+    routed = mode in ("ffreduce", "verify")
+    variables = {
+        "LD_PRELOAD": f"{'' if mode == 'without the library' else LIBRARY} {build()}",
+        "FIREFLY_CUDA_STANDIN": str(tmp_path),
+        "FIREFLY_GPU_THRESHOLDS": str(tmp_path / "missing"),
+        "FIREFLY_NCCL": mode,
+        "FIREFLY_NCCL_MIN_BYTES": "1000",
+        "MASTER_ADDR": "127.0.0.1",
+    }
+    command = [random_programs, *map(str, (ranks, seeds.start, seeds.stop, int(routed)))]
+    result = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert bool(re.search(r"ffnccl: (ffreduce|both \(verified\)): ", result.stderr)) == routed or len(seeds) < 20
 
 
 def run(program, directory, mode, scenarios, without_library=(), **variables):
@@ -120,7 +162,7 @@ def run(program, directory, mode, scenarios, without_library=(), **variables):
 @pytest.mark.parametrize(
     ("mode", "line"),
     [
-        ("nccl", "NCCL (forced): 4 calls, 33600000 bytes"),
+        ("nccl", "NCCL (forced): 6 calls, 42000004 bytes"),
         ("ffreduce", "ffreduce: 3 calls, 25200000 bytes"),
         ("verify", "both (verified): 3 calls, 25200000 bytes"),
     ],
@@ -128,18 +170,45 @@ def run(program, directory, mode, scenarios, without_library=(), **variables):
 def test_a_c_program_runs_unchanged_on_each_route(mode, line, program, tmp_path):
     results = run(program, tmp_path, mode, ["collectives"] * 3)
     assert [output for output, _ in results] == ["0 wrong\n"] * 3, results
-    assert f"ffnccl: {line}\n" in results[0][1] and not results[1][1] + results[2][1]
+    assert "NCCL (other operation): 2 calls" in results[0][1], "NCCL's own call in ncclBcast is not counted"
+    assert f"ffnccl: {line}\n" in results[0][1] and "ffnccl:" not in results[1][1] + results[2][1]
 
 
-@pytest.mark.parametrize("scenario", ["death-polled", pytest.param("death", marks=pytest.mark.slow)])
-def test_a_death_is_an_asynchronous_error_and_releases_the_stream(scenario, program, tmp_path):
+@pytest.mark.parametrize("scenario", ["death-polled", "death-destroyed"])
+def test_a_death_is_an_error_and_only_an_abort_releases_the_stream(scenario, program, tmp_path):
     for output, _ in run(program, tmp_path, "ffreduce", [scenario] * 3)[::2]:
         assert output.startswith("error 6: ") and "rank 1 died" in output, output
 
 
+@pytest.mark.slow
+def test_a_program_that_never_polls_ends_before_it_can_use_an_invalid_output(program, tmp_path):
+    for output, log in run(program, tmp_path, "ffreduce", ["death"] * 3)[::2]:
+        # On a busy machine, the rank may have died before the call, which then fails.
+        assert output.startswith("error 6: ") or (not output and "exiting with 1" in log), (output, log)
+
+
+@pytest.mark.parametrize(("mode", "without_library"), [("auto", 1), ("nccl", 1), ("ffreduce", 0)])
+def test_without_an_offer_only_some_ranks_need_the_library(mode, without_library, program, tmp_path):
+    variables = {"FIREFLY_GPU_THRESHOLDS": str(tmp_path / "missing")}
+    results = run(program, tmp_path, mode, ["collectives"] * 2, [without_library], **variables)
+    assert [output for output, _ in results] == ["0 wrong\n"] * 2, results
+
+
+def test_nccls_file_configures_the_network_and_the_log(program, tmp_path):
+    (tmp_path / "nccl.conf").write_text("NCCL_DEBUG=info\nNCCL_IB_HCA=nosuch\nNCCL_IB_QPS_PER_CONNECTION=4\n")
+    log = run(program, tmp_path, "ffreduce", ["collectives"] * 3, NCCL_CONF_FILE=str(tmp_path / "nccl.conf"))[1][1]
+    for text in (
+        "NCCL_IB_HCA=nosuch matches no adapter",
+        "have no effect on ffreduce: NCCL_IB_QPS_PER_CONNECTION\n",
+        "transport shm+tcp",
+        "all-reduce on ffreduce from 1048576 bytes",
+    ):
+        assert text in log, log
+
+
 @pytest.mark.parametrize("scenario", ["collectives", "stall"])
 def test_a_rank_without_the_library_is_an_error(scenario, program, tmp_path):
-    output, log = run(program, tmp_path, "auto", ["collectives", scenario], [1], FIREFLY_NCCL_TIMEOUT="1")[0]
+    output, log = run(program, tmp_path, "ffreduce", ["collectives", scenario], [1], FIREFLY_NCCL_TIMEOUT="1")[0]
     assert output.endswith(": 5\n") and "Every rank needs the same libffnccl.so" in log, (output, log)
 
 

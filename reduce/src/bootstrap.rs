@@ -106,8 +106,9 @@ fn default_address(master: Option<&str>) -> IpAddr {
         return *ip;
     }
     // Many hosts call themselves 127.0.1.1 in /etc/hosts, which leads no other host here.
-    let outside =
-        if firefly_types::interfaces::is_loopback(master) { None } else { environment::first_outside() };
+    let is_local = firefly_types::interfaces::is_loopback(master);
+    // Ranks that know the master's name use the network that leads there, which need not be InfiniBand.
+    let outside = if is_local { None } else { environment::first_outside(routes.is_empty()) };
     outside.or(routes.first().copied()).unwrap_or(here)
 }
 

@@ -139,7 +139,21 @@ impl Communicator {
         let sums = DeviceSums::from_env(DeviceSums::Canonical)?;
         let group = Group::start(bootstrap::form(config, store)?)?;
         group.set_device_sums(sums);
-        Ok(Self { group, config: config.clone() })
+        let formed = Self { group, config: config.clone() };
+        crate::log::info(|| {
+            let Config { rank, size, group, .. } = config;
+            let (transports, address) = (formed.transports(), formed.address());
+            format!("rank {rank} of {size} in group {group:?}: transport {transports}, address {address}")
+        });
+        Ok(formed)
+    }
+
+    /// The transports that reach the other ranks, such as `shm+rdma`, or `none`.
+    pub fn transports(&self) -> String {
+        let Stats { local_peers, remote_peers, rdma_peers, .. } = self.stats();
+        let peers = [("shm", local_peers), ("rdma", rdma_peers), ("tcp", remote_peers - rdma_peers)];
+        let used = Vec::from_iter(peers.iter().filter(|(_, count)| *count > 0).map(|(name, _)| *name));
+        if used.is_empty() { "none".into() } else { used.join("+") }
     }
 
     /// Forms a group whose ranks meet at rank 0.
@@ -283,7 +297,7 @@ impl Communicator {
 
     /// Memory that [`Device`]s copy from and to, of all ranks of this node.
     pub fn device_memory(&self) -> Result<DeviceMemory, ReduceError> {
-        self.group.device_memory()
+        self.group.device_memory(crate::shm::segment::DEVICE_SLOT_BYTES)
     }
 
     /// As [`Communicator::submit`], for memory of `device`, which this process need not be able to read: all-reduce, reduce,
@@ -316,7 +330,7 @@ impl Communicator {
         output: &[RawBuf],
     ) -> Result<(), ReduceError> {
         let request = Request { operation, dtype, input, output };
-        let options = SubmitOptions { inline: true, wait_follows: true, timeout: None };
+        let options = SubmitOptions { inline: true, wait_follows: true, ..Default::default() };
         // SAFETY: the callers below borrow the memory for the whole call, and `wait` returns only
         // when the operation is complete.
         unsafe { self.submit(&request, options, None) }?.wait()

@@ -142,6 +142,7 @@ impl Progress {
 pub struct DeviceMemory {
     pub(crate) ranks: Vec<u32>,
     pub(crate) segments: Vec<Arc<Segment>>,
+    pub(crate) slot_bytes: usize,
 }
 
 impl DeviceMemory {
@@ -151,12 +152,12 @@ impl DeviceMemory {
 
     /// The host address of a copy.
     pub(crate) fn slot(&self, transfer: &Transfer) -> *mut u8 {
-        self.segment_of(transfer.owner).device_slot(transfer.step)
+        self.segment_of(transfer.owner).device_slot(transfer.step, self.slot_bytes)
     }
 
     /// The address and length of each rank's region.
     pub fn regions(&self) -> impl Iterator<Item = (*mut u8, usize)> {
-        self.segments.iter().map(|segment| segment.device_memory())
+        self.segments.iter().map(|segment| segment.device_memory(self.slot_bytes))
     }
 }
 

@@ -254,7 +254,7 @@ impl Engine {
                     self.fail(error);
                 }
             }
-            Plan::Send { peer, tag, ptr, len } => {
+            Plan::Send { peer, tag, ptr, len, dtype } => {
                 let id = self.next_p2p;
                 self.next_p2p += 1;
                 let what = format!("send of {len} bytes to rank {peer} with tag {tag}");
@@ -268,9 +268,9 @@ impl Engine {
                     timeout,
                 };
                 self.p2p.insert(id, active);
-                wire.send_p2p(id, peer, tag, ptr, len);
+                wire.send_p2p(id, peer, tag, ptr, len, dtype);
             }
-            Plan::Recv { peer, tag, ptr, len } => {
+            Plan::Recv { peer, tag, ptr, len, dtype } => {
                 let id = self.next_p2p;
                 self.next_p2p += 1;
                 let from = peer.map_or("any rank".to_owned(), |p| format!("rank {p}"));
@@ -278,7 +278,7 @@ impl Engine {
                 let active =
                     ActiveP2p { op, what, receive: true, bytes: len as u64, peer, submitted, timeout };
                 self.p2p.insert(id, active);
-                wire.recv_p2p(id, peer, tag, ptr, len);
+                wire.recv_p2p(id, peer, tag, ptr, len, dtype);
             }
         }
     }

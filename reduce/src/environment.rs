@@ -2,6 +2,7 @@
 //! trainers that were written for those set theirs.
 
 use crate::ReduceError;
+use crate::nccl_settings::NcclSettings;
 use std::net::IpAddr;
 
 /// One address of one interface.
@@ -16,7 +17,9 @@ struct Address {
 /// `FIREFLY_SOCKET_IFNAME`, `NCCL_SOCKET_IFNAME` or `GLOO_SOCKET_IFNAME` names, in this order; `None`
 /// if none is set.
 pub fn bind_address_from_env() -> Result<Option<String>, ReduceError> {
-    let set = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
+    let nccl = NcclSettings::read();
+    let set =
+        |name: &str| std::env::var(name).ok().or(nccl.text(name).map(Into::into)).filter(|v| !v.is_empty());
     if let Some(address) = set("FIREFLY_BIND_ADDR") {
         return Ok(Some(address));
     }
@@ -47,22 +50,33 @@ pub fn bind_address_from_env() -> Result<Option<String>, ReduceError> {
 
 /// Whether `NCCL_SOCKET_FAMILY` allows an address.
 pub(crate) fn is_of_family(ip: &IpAddr) -> bool {
-    match std::env::var("NCCL_SOCKET_FAMILY").as_deref() {
-        Ok("AF_INET") => ip.is_ipv4(),
-        Ok("AF_INET6") => ip.is_ipv6(),
+    match NcclSettings::read().text("NCCL_SOCKET_FAMILY") {
+        Some("AF_INET") => ip.is_ipv4(),
+        Some("AF_INET6") => ip.is_ipv6(),
         _ => true,
     }
 }
 
 /// The node key where `NCCL_SHM_DISABLE=1` forbids shared memory: one for each rank.
 pub fn node_key_from_env(rank: u32) -> Option<String> {
-    let disabled = std::env::var("NCCL_SHM_DISABLE").is_ok_and(|v| v == "1");
+    let disabled = NcclSettings::read().is_on("NCCL_SHM_DISABLE");
     disabled.then(|| format!("{}/rank {rank}", crate::bootstrap::default_node_key()))
 }
 
 /// The first address that other hosts may reach, of the interfaces that NCCL would take by itself.
-pub(crate) fn first_outside() -> Option<IpAddr> {
-    Some(choose("^lo,docker", addresses().ok()?.iter().filter(|a| is_of_family(&a.ip)))?.ip)
+pub(crate) fn first_outside(prefers_infiniband: bool) -> Option<IpAddr> {
+    let has_carrier = |address: &Address| {
+        let state = std::fs::read_to_string(format!("/sys/class/net/{}/carrier", address.interface));
+        !state.is_ok_and(|state| state.trim() == "0")
+    };
+    let mut usable = addresses().ok()?;
+    usable.retain(|address| is_of_family(&address.ip) && has_carrier(address));
+    Some(choose_default(&usable, prefers_infiniband)?.ip)
+}
+
+fn choose_default(addresses: &[Address], prefers_infiniband: bool) -> Option<&Address> {
+    let infiniband = choose("ib", addresses.iter()).filter(|_| prefers_infiniband);
+    infiniband.or_else(|| choose("^lo,docker,virbr", addresses.iter()))
 }
 
 /// The interface with this address, if it can be told.
@@ -124,6 +138,11 @@ mod tests {
         assert_eq!(chosen("^=eth0"), Some("eth10"));
         assert_eq!(chosen("lo"), Some("lo"));
         assert_eq!(chosen("wlan"), None);
+
+        let all = [[address("virbr0", "10.4.0.1", true)].as_slice(), &all].concat();
+        let default =
+            |prefers_infiniband| choose_default(&all, prefers_infiniband).unwrap().interface.as_str();
+        assert_eq!([true, false].map(default), ["ib0", "eth0"]);
     }
 
     #[test]

@@ -138,6 +138,9 @@ pub struct SubmitOptions {
     pub wait_follows: bool,
     /// Instead of the group's timeout.
     pub timeout: Option<Duration>,
+    /// For device memory: 0 if the elements are in row-major order, otherwise a digest of their order. Ranks that pass
+    /// different values get an error.
+    pub layout: u16,
 }
 
 pub(crate) struct Group {
@@ -282,10 +285,10 @@ impl Group {
         self.timeout_ms.store(timeout.as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Memory for operations on devices.
-    pub(crate) fn device_memory(&self) -> Result<DeviceMemory, ReduceError> {
+    /// Memory for operations on devices. The first call chooses the size of its slots.
+    pub(crate) fn device_memory(&self, slot_bytes: usize) -> Result<DeviceMemory, ReduceError> {
         self.check_process()?;
-        let memory = lock(&self.engine).prepare_devices(&self.waker)?;
+        let memory = lock(&self.engine).prepare_devices(&self.waker, self.shape.slot_bytes(slot_bytes))?;
         self.serves_devices.store(true, Ordering::Release);
         Ok(memory)
     }
@@ -311,7 +314,7 @@ impl Group {
         let fabric = self.fabric.as_ref().filter(|_| device.is_none());
         let plan = match device {
             None => request.plan(&self.shape),
-            Some(device) => request.plan_on_device(&self.shape, device),
+            Some(device) => request.plan_on_device(&self.shape, device, options.layout),
         };
         let mut plan = plan.map_err(|e| e.during(&us()))?;
         self.check_intact()?;

@@ -115,6 +115,9 @@ fn op_name(code: u8) -> &'static str {
 pub(crate) const NO_ROOT: u32 = u32::MAX;
 pub(crate) const NO_REDOP: u8 = u8::MAX;
 
+/// The position of [`crate::SubmitOptions::layout`] in a device collective's [`Descriptor::division`].
+pub(crate) const LAYOUT_SHIFT: u32 = 16;
+
 /// What must be equal on all ranks at one place of the sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Descriptor {
@@ -125,7 +128,7 @@ pub(crate) struct Descriptor {
     /// Elements; 0 where ranks may differ (all-to-all).
     pub(crate) count: u64,
     /// How `count` is divided into blocks, one per rank: [`division`]. Blocks on devices are equal, and this is their
-    /// [`crate::DeviceSums`] and slot count.
+    /// [`crate::DeviceSums`], staging slots and layout.
     pub(crate) division: u32,
 }
 
@@ -181,7 +184,12 @@ impl Descriptor {
         } else if *self == (Self { division: self.division, ..*theirs }) {
             match self.op & ON_DEVICES {
                 0 => "all ranks must pass the same number of elements for the same rank's block",
-                _ => "all ranks must use the same release, backend name and FIREFLY_REDUCE_GPU_SUMS",
+                _ if (self.division ^ theirs.division) >> LAYOUT_SHIFT != 0 => {
+                    "the tensors have different memory formats; use the same one on all ranks, or call .contiguous()"
+                }
+                _ => {
+                    "all ranks must use the same release, FIREFLY_REDUCE_GPU_SUMS and FIREFLY_REDUCE_STREAMS"
+                }
             }
         } else {
             "all ranks must issue the same collectives in the same order"

@@ -5,92 +5,92 @@
 //! | `FIREFLY_TRANSPORT`, `FIREFLY_RDMA_DEVICES` | see `firefly_net`; they win over NCCL's |
 //! | `FIREFLY_SOCKETS` | TCP connections between two ranks, 1 to 16; default 1 |
 //! | `FIREFLY_DEVICE` | PCI address of the device whose tensors the group carries: adapters near to it are used |
-//! | `NCCL_IB_DISABLE` | 1: TCP |
-//! | `NCCL_IB_HCA` | devices, as NCCL reads it: prefixes; `=` in front: whole names; `^`: all others |
-//! | `NCCL_IB_SL`, `NCCL_IB_TC` | service level (0 to 15) and traffic class (0 to 255) of packets |
-//! | `NCCL_IB_TIMEOUT`, `NCCL_IB_RETRY_CNT` | how long a path may fail, in verbs' units |
+//! | [`HONOURED`] | as in NCCL; its other settings for the network are reported |
 //!
 //! NCCL's variables count only if nothing has opened the process's network before: in a trainer,
 //! reduce is the first. Where they come too late, or make no sense, that is said, and the group forms without them.
 
 use crate::ReduceError;
 use crate::comm::Config;
-use firefly_net::{ChannelOptions, Common, Fabric, FabricError, MOST_SOCKETS, Near, NetOptions, Transport};
+use crate::nccl_settings::NcclSettings;
+use firefly_net::{ChannelOptions, Common, Fabric, MOST_SOCKETS, Near, NetOptions, Transport};
 use std::sync::Once;
 
-/// What NCCL's variables say about the network; `None` if there are none.
-fn from_nccl(
-    variable: &dyn Fn(&str) -> Option<String>,
-    devices: &dyn Fn() -> Vec<String>,
-) -> Option<NetOptions> {
+/// The prefixes of NCCL's settings for the network. `python/firefly/_environment.py` reports its other settings.
+const NETWORK_PREFIXES: [&str; 7] =
+    ["NCCL_IB_", "NCCL_SOCKET_", "NCCL_NET", "NCCL_NSOCKS_", "NCCL_OOB_", "NCCL_CROSS_NIC", "NCCL_PSK"];
+const HONOURED: [&str; 10] = [
+    "NCCL_IB_DISABLE",
+    "NCCL_IB_HCA",
+    "NCCL_IB_PKEY_VALUE",
+    "NCCL_IB_RETRY_CNT",
+    "NCCL_IB_SL",
+    "NCCL_IB_TC",
+    "NCCL_IB_TIMEOUT",
+    "NCCL_NET",
+    "NCCL_SOCKET_FAMILY",
+    "NCCL_SOCKET_IFNAME",
+];
+/// NCCL's default: with seven retries, a path may be down for 30 s.
+const DEFAULT_IB_TIMEOUT: u32 = 20;
+/// It stands in for NCCL's infinite timeout, and gives 17 hours.
+const MAX_IB_TIMEOUT: u32 = 31;
+
+/// An RDMA device's name, and the number of one of its ports.
+type Port = (String, u8);
+
+/// The network options that NCCL's settings describe, on a machine with these ports.
+fn from_nccl(settings: &NcclSettings, ports: &[Port]) -> NetOptions {
     let mut options = NetOptions::default();
-    let mut any = false;
-    let mut number = |name: &str, most: u32| -> Option<u32> {
-        let text = variable(name)?;
-        let number = text.trim().parse::<u32>().ok().filter(|n| *n <= most);
-        match number {
-            Some(_) => any = true,
-            None => tracing::warn!("{name}={text} has no effect: it must be a number of at most {most}"),
-        }
-        number
-    };
-    if number("NCCL_IB_DISABLE", u32::MAX).is_some_and(|n| n != 0) {
+    let byte = |name, max| settings.number(name, max).map(|number| number as u8);
+    options.collective.service_level = byte("NCCL_IB_SL", 15).unwrap_or(0);
+    options.collective.traffic_class = byte("NCCL_IB_TC", 255).unwrap_or(0);
+    options.collective_retries = byte("NCCL_IB_RETRY_CNT", 7);
+    options.partition_key = settings.number("NCCL_IB_PKEY_VALUE", 0xffff).map(|key| key as u16);
+    options.collective_timeout = Some(match settings.number("NCCL_IB_TIMEOUT", u32::MAX) {
+        None => DEFAULT_IB_TIMEOUT,
+        Some(0 | MAX_IB_TIMEOUT..) => MAX_IB_TIMEOUT,
+        Some(timeout) => timeout,
+    } as u8);
+    let network = settings.text("NCCL_NET").unwrap_or("IB");
+    if settings.is_on("NCCL_IB_DISABLE") || network.eq_ignore_ascii_case("Socket") {
         options.transport = Transport::Tcp;
+        return options;
     }
-    if let Some(level) = number("NCCL_IB_SL", 15) {
-        options.collective.service_level = level as u8;
+    if !network.eq_ignore_ascii_case("IB") {
+        tracing::warn!("NCCL_NET={network} has no effect: ffreduce loads no plugins, and uses verbs or TCP");
     }
-    if let Some(class) = number("NCCL_IB_TC", 255) {
-        options.collective.traffic_class = class as u8;
-    }
-    if let Some(timeout) = number("NCCL_IB_TIMEOUT", u32::MAX) {
-        // To NCCL, what is no time limit means none; 31 is over two hours, seven times.
-        options.collective_timeout = Some(if (1..=22).contains(&timeout) { timeout as u8 } else { 31 });
-    }
-    if let Some(retries) = number("NCCL_IB_RETRY_CNT", 7) {
-        options.collective_retries = Some(retries as u8);
-    }
-    if let Some(text) = variable("NCCL_IB_HCA") {
-        any = true;
-        let text = text.trim();
-        let (others, text) = text.strip_prefix('^').map_or((false, text), |rest| (true, rest));
-        let (whole, text) = text.strip_prefix('=').map_or((false, text), |rest| (true, rest));
-        let names: Vec<&str> = text.split(',').map(str::trim).filter(|name| !name.is_empty()).collect();
-        let split = |name: &str| match name.split_once(':') {
-            Some((name, port)) => (name.to_owned(), Some(port.to_owned())),
-            None => (name.to_owned(), None),
-        };
-        if others {
-            let excluded = |device: &String| {
-                names.iter().map(|n| split(n).0).any(|n| match whole {
-                    true => *device == n,
-                    false => device.starts_with(&n),
-                })
-            };
-            options.devices = devices().into_iter().filter(|device| !excluded(device)).collect();
-            if options.devices.is_empty() {
-                options.transport = Transport::Tcp;
-            }
-        } else {
-            let here = devices();
-            let is_here =
-                |name: &str| here.iter().any(|d| if whole { d == name } else { d.starts_with(name) });
-            options.devices = names
-                .into_iter()
-                .map(split)
-                .filter(|(name, _)| is_here(name))
-                .map(|(name, port)| {
-                    let prefix = if whole { "" } else { "*" };
-                    port.map_or_else(|| format!("{name}{prefix}"), |port| format!("{name}{prefix}:{port}"))
-                })
-                .collect();
-            if options.devices.is_empty() {
-                tracing::warn!("NCCL_IB_HCA={text} matches no adapter on this machine: falling back to TCP");
-                options.transport = Transport::Tcp;
-            }
+    if let Some(list) = settings.text("NCCL_IB_HCA") {
+        options.devices = select_ports(list, ports);
+        if options.devices.is_empty() {
+            tracing::warn!("NCCL_IB_HCA={list} matches no adapter on this machine: falling back to TCP");
+            options.transport = Transport::Tcp;
         }
     }
-    any.then_some(options)
+    options
+}
+
+/// The ports that a value of `NCCL_IB_HCA` selects. Its entries are `device[:port[:rail[:plane]]]`.
+fn select_ports(list: &str, ports: &[Port]) -> Vec<String> {
+    let list = list.trim();
+    let (excludes, list) = list.strip_prefix('^').map_or((false, list), |rest| (true, rest));
+    let (exact, list) = list.strip_prefix('=').map_or((false, list), |rest| (true, rest));
+    let is_listed = |(device, port): &Port| {
+        list.split(',').map(str::trim).filter(|entry| !entry.is_empty()).any(|entry| {
+            let mut fields = entry.split(':');
+            let name = fields.next().unwrap_or_default();
+            let has_name = if exact { device == name } else { device.starts_with(name) };
+            has_name && fields.next().is_none_or(|field| field.is_empty() || field.parse() == Ok(*port))
+        })
+    };
+    let selected = ports.iter().filter(|port| is_listed(port) != excludes);
+    selected.map(|(device, port)| format!("{device}:{port}")).collect()
+}
+
+/// NCCL's settings for the network that ffreduce does not follow.
+fn without_effect(settings: &NcclSettings) -> Vec<&str> {
+    let concerns_network = |name: &&str| NETWORK_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+    settings.names().filter(concerns_network).filter(|name| !HONOURED.contains(name)).collect()
 }
 
 fn sockets(variable: &dyn Fn(&str) -> Option<String>) -> Result<usize, ReduceError> {
@@ -102,10 +102,21 @@ fn sockets(variable: &dyn Fn(&str) -> Option<String>) -> Result<usize, ReduceErr
     })
 }
 
-/// RDMA devices of this machine, by name.
-fn devices() -> Vec<String> {
-    let entries = std::fs::read_dir("/sys/class/infiniband").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+/// The ports of the RDMA devices that this process can open. A container may see others in sysfs too.
+fn ports() -> Vec<Port> {
+    let names = |directory: String| {
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().into_string().ok())
+    };
+    let mut found = Vec::new();
+    for node in names("/dev/infiniband".into()) {
+        let Ok(device) = std::fs::read_to_string(format!("/sys/class/infiniband_verbs/{node}/ibdev")) else {
+            continue;
+        };
+        let numbers = names(format!("/sys/class/infiniband/{}/ports", device.trim()));
+        found.extend(numbers.filter_map(|number| Some((device.trim().to_owned(), number.parse().ok()?))));
+    }
+    found
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -116,13 +127,16 @@ fn variable(name: &str) -> Option<String> {
 fn install() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
-        let installed = from_nccl(&variable, &devices).map(Fabric::install);
-        match installed {
-            None | Some(Ok(())) => {}
-            Some(Err(FabricError::InUse)) => {
-                tracing::warn!("NCCL_IB_* have no effect: the process's network was already initialised");
-            }
-            Some(Err(error)) => tracing::warn!(%error, "NCCL_IB_* have no effect"),
+        let settings = NcclSettings::read();
+        let ignored = without_effect(&settings).join(", ");
+        if !ignored.is_empty() {
+            tracing::warn!("these settings of NCCL have no effect on ffreduce: {ignored}");
+        }
+        let installed = Fabric::install(from_nccl(&settings, &ports()));
+        if let Err(error) = installed
+            && settings.names().any(|name| name.starts_with("NCCL_IB_"))
+        {
+            tracing::warn!(%error, "NCCL_IB_* have no effect");
         }
     });
 }
@@ -130,7 +144,8 @@ fn install() {
 /// Says it where a machine has RDMA adapters and other nodes are reached without: jobs are slow then, and nobody would
 /// know why.
 pub(crate) fn tell_of_tcp(options: &ChannelOptions, why: &str) {
-    if options.fabric.options().transport != Transport::Tcp && !devices().is_empty() {
+    let has_adapters = std::fs::read_dir("/sys/class/infiniband").is_ok_and(|mut all| all.next().is_some());
+    if options.fabric.options().transport != Transport::Tcp && has_adapters {
         tracing::warn!("using TCP between nodes although this machine has RDMA adapters: {why}");
     }
 }
@@ -163,40 +178,52 @@ pub(crate) fn options(config: &Config, remote: usize) -> Result<ChannelOptions, 
 mod tests {
     use super::*;
 
-    fn nccl(set: &[(&str, &str)]) -> Option<NetOptions> {
-        let variable = |name: &str| set.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned());
-        from_nccl(&variable, &|| ["mlx5_0", "mlx5_1", "rxe0"].map(str::to_owned).to_vec())
-    }
-
-    fn devices_of(hca: &str) -> Vec<String> {
-        nccl(&[("NCCL_IB_HCA", hca)]).unwrap().devices
+    fn nccl(file: &str) -> NetOptions {
+        let ports = [("mlx5_0", 1), ("mlx5_0", 2), ("mlx5_1", 1), ("mlx5_10", 1), ("rxe0", 1)];
+        from_nccl(
+            &NcclSettings::default().with_file(file),
+            &ports.map(|(device, port)| (device.into(), port)),
+        )
     }
 
     #[test]
     fn nccls_variables_are_honoured() {
-        assert_eq!(nccl(&[]), None);
-        let off = nccl(&[("NCCL_IB_DISABLE", "1")]).unwrap();
-        assert_eq!(off.transport, Transport::Tcp);
-        assert_eq!(nccl(&[("NCCL_IB_DISABLE", "0")]).unwrap().transport, Transport::Auto);
-        let marked = nccl(&[("NCCL_IB_SL", "3"), ("NCCL_IB_TC", "106")]).unwrap();
-        assert_eq!((marked.collective.service_level, marked.collective.traffic_class), (3, 106));
-        let patient = nccl(&[("NCCL_IB_TIMEOUT", "22"), ("NCCL_IB_RETRY_CNT", "6")]).unwrap();
-        assert_eq!((patient.collective_timeout, patient.collective_retries), (Some(22), Some(6)));
-        for endless in ["0", "23"] {
-            assert_eq!(nccl(&[("NCCL_IB_TIMEOUT", endless)]).unwrap().collective_timeout, Some(31));
+        let defaults = NetOptions { collective_timeout: Some(20), ..NetOptions::default() };
+        for same in
+            ["", "NCCL_IB_DISABLE=0", "NCCL_NET=IB", "NCCL_IB_SL=16", "NCCL_IB_TC=256", "NCCL_IB_DISABLE=yes"]
+        {
+            assert_eq!(nccl(same), defaults, "{same}");
         }
-        assert_eq!(devices_of("mlx5"), ["mlx5*"]);
-        assert_eq!(devices_of("=mlx5_0, mlx5_1:1"), ["mlx5_0", "mlx5_1:1"]);
-        assert_eq!(devices_of("mlx5_1:2"), ["mlx5_1*:2"]);
-        assert_eq!(devices_of("^mlx5_1"), ["mlx5_0", "rxe0"]);
-        assert_eq!(devices_of("^=mlx5,rxe0"), ["mlx5_0", "mlx5_1"]);
-        for none in ["^mlx5,rxe", "=mlx5", "irdma"] {
-            assert_eq!(nccl(&[("NCCL_IB_HCA", none)]).unwrap().transport, Transport::Tcp, "{none}");
+        for tcp in ["NCCL_IB_DISABLE=1", "NCCL_NET=socket", "NCCL_IB_HCA=^mlx5,rxe", "NCCL_IB_HCA==mlx5"] {
+            assert_eq!(nccl(tcp).transport, Transport::Tcp, "{tcp}");
         }
-        // A trainer that NCCL takes as it is starts here, too.
-        for odd in [("NCCL_IB_SL", "16"), ("NCCL_IB_TC", "256"), ("NCCL_IB_DISABLE", "yes")] {
-            assert_eq!(nccl(&[odd]), None, "{odd:?}");
+        let set = nccl("NCCL_IB_SL=3\nNCCL_IB_TC=0x6a\nNCCL_IB_RETRY_CNT=6\nNCCL_IB_PKEY_VALUE=0x8111");
+        assert_eq!((set.collective.service_level, set.collective.traffic_class), (3, 106));
+        assert_eq!((set.collective_retries, set.partition_key), (Some(6), Some(0x8111)));
+        for (given, timeout) in [(0, 31), (1, 1), (23, 23), (32, 31)] {
+            assert_eq!(nccl(&format!("NCCL_IB_TIMEOUT={given}")).collective_timeout, Some(timeout));
         }
+    }
+
+    #[test]
+    fn adapters_are_selected_as_by_nccl() {
+        for (list, selected) in [
+            ("mlx5_1", "mlx5_1:1 mlx5_10:1"),
+            ("=mlx5_0:2, mlx5_1", "mlx5_0:2 mlx5_1:1"),
+            ("=mlx5_0:1:0:0,rxe0:1:0:1", "mlx5_0:1 rxe0:1"),
+            ("=mlx5_0::0:0", "mlx5_0:1 mlx5_0:2"),
+            ("^mlx5_0:2,mlx5_1", "mlx5_0:1 rxe0:1"),
+            ("^=mlx5,mlx5_0,mlx5_1", "mlx5_10:1 rxe0:1"),
+        ] {
+            assert_eq!(nccl(&format!("NCCL_IB_HCA={list}")).devices.join(" "), selected, "{list}");
+        }
+    }
+
+    #[test]
+    fn other_settings_for_the_network_are_reported() {
+        let file = "NCCL_IB_HCA=mlx5\nNCCL_IB_GID_INDEX=3\nNCCL_ALGO=Ring\nNCCL_NET_PLUGIN=x\nNCCL_PSK=";
+        let settings = NcclSettings::default().with_file(file);
+        assert_eq!(without_effect(&settings), ["NCCL_IB_GID_INDEX", "NCCL_NET_PLUGIN"]);
     }
 
     #[test]

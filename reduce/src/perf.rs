@@ -345,7 +345,7 @@ impl Bench<'_> {
         let (rank, ranks) = (self.group.rank(), self.group.size());
         let submit = |operation: Operation, input: &[RawBuf], output: &[RawBuf]| {
             let request = Request { operation, dtype, input, output };
-            let options = SubmitOptions { inline: true, wait_follows: true, timeout: None };
+            let options = SubmitOptions { inline: true, wait_follows: true, ..Default::default() };
             // SAFETY: the memory is this bench's, which waits for the handles before it touches it.
             unsafe { self.group.submit(&request, options, None) }
         };

@@ -6,7 +6,7 @@ use crate::ReduceError;
 use crate::cutoffs::Algorithm;
 use crate::device::{Device, DeviceSums};
 use crate::dtype::{DType, ReduceOp};
-use crate::header::{Descriptor, NO_REDOP, NO_ROOT, ON_DEVICES, OpKind, division};
+use crate::header::{Descriptor, LAYOUT_SHIFT, NO_REDOP, NO_ROOT, ON_DEVICES, OpKind, division};
 use crate::kernels::{Stage, partial};
 use crate::leaves::Leaves;
 use crate::ops::Body;
@@ -19,10 +19,10 @@ use crate::options::Options;
 use crate::perf::Collective;
 use crate::placement::Placement;
 use crate::shm::arena::{ArenaOp, Mode, Places};
-use crate::shm::segment::DEVICE_SLOTS;
+use crate::shm::segment::{DEVICE_SLOT_BYTES, DEVICE_SLOTS};
 use firefly_types::lock;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// All-gather and reduce-scatter go in two levels from this block size on. Below, one message to each rank
 /// is cheaper than a step in the slots for each rank.
@@ -119,8 +119,8 @@ pub struct Request<'a> {
 /// A checked request.
 pub(crate) enum Plan {
     Collective { descriptor: Descriptor, body: Body },
-    Send { peer: u32, tag: u32, ptr: *const u8, len: usize },
-    Recv { peer: Option<u32>, tag: u32, ptr: *mut u8, len: usize },
+    Send { peer: u32, tag: u32, ptr: *const u8, len: usize, dtype: DType },
+    Recv { peer: Option<u32>, tag: u32, ptr: *mut u8, len: usize, dtype: DType },
 }
 
 // SAFETY: the raw pointers are memory of a submitted operation, handed over with it.
@@ -152,11 +152,17 @@ pub(crate) struct Shape {
     flat: Arc<Placement>,
     pub(crate) options: Options,
     pub(crate) device_sums: Mutex<DeviceSums>,
+    slot_bytes: OnceLock<usize>,
     /// All ranks, in order.
     everyone: Arc<[u32]>,
 }
 
 impl Shape {
+    /// The size of the staging slots for device memory, which the first caller chooses.
+    pub(crate) fn slot_bytes(&self, wanted: usize) -> usize {
+        *self.slot_bytes.get_or_init(|| wanted)
+    }
+
     pub(crate) fn new(rank: u32, placement: Placement, options: Options) -> Self {
         let size = placement.ranks() as u32;
         // Payloads that are to be checked take the links, which check them.
@@ -173,6 +179,7 @@ impl Shape {
             flat: Arc::new(Placement::new(&(0..size).collect::<Vec<_>>())),
             options,
             device_sums: Mutex::default(),
+            slot_bytes: OnceLock::new(),
             everyone: (0..size).collect(),
         }
     }
@@ -532,16 +539,34 @@ impl Request<'_> {
             Operation::Send { peer, tag } => {
                 let input = self.one("input", self.input)?;
                 let peer = self.peer(peer, shape)?;
-                return Ok(Plan::Send { peer, tag, ptr: input.ptr, len: input.count * dsize });
+                return Ok(Plan::Send {
+                    peer,
+                    tag,
+                    ptr: input.ptr,
+                    len: input.count * dsize,
+                    dtype: self.dtype,
+                });
             }
             Operation::Recv { peer, tag } => {
                 let output = self.one("output", self.output)?;
                 let peer = Some(self.peer(peer, shape)?);
-                return Ok(Plan::Recv { peer, tag, ptr: output.ptr, len: output.count * dsize });
+                return Ok(Plan::Recv {
+                    peer,
+                    tag,
+                    ptr: output.ptr,
+                    len: output.count * dsize,
+                    dtype: self.dtype,
+                });
             }
             Operation::RecvAny { tag } => {
                 let output = self.one("output", self.output)?;
-                return Ok(Plan::Recv { peer: None, tag, ptr: output.ptr, len: output.count * dsize });
+                return Ok(Plan::Recv {
+                    peer: None,
+                    tag,
+                    ptr: output.ptr,
+                    len: output.count * dsize,
+                    dtype: self.dtype,
+                });
             }
         };
         Ok(Plan::Collective { descriptor, body })
@@ -549,7 +574,12 @@ impl Request<'_> {
 
     /// As [`Request::plan`], for memory of a device. Takes what goes piece by piece: reductions, broadcasts and all-gathers
     /// of equal blocks.
-    pub(crate) fn plan_on_device(&self, shape: &Shape, device: Arc<dyn Device>) -> Result<Plan, ReduceError> {
+    pub(crate) fn plan_on_device(
+        &self,
+        shape: &Shape,
+        device: Arc<dyn Device>,
+        layout: u16,
+    ) -> Result<Plan, ReduceError> {
         self.check_buffers()?;
         let (me, size) = (shape.rank as usize, shape.size);
         let equal_blocks = |blocks: &[RawBuf]| {
@@ -632,14 +662,18 @@ impl Request<'_> {
             Way::Reduce { root } | Way::Broadcast { root } => root,
             _ => NO_ROOT,
         };
+        let slot_bytes = shape.slot_bytes(DEVICE_SLOT_BYTES);
         let descriptor = Descriptor {
             op: kind as u8 | ON_DEVICES,
             dtype: self.dtype as u8,
             redop: if way.reduces() { op.code() } else { NO_REDOP },
             root,
             count: whole as u64,
-            // Releases with other slots cut other pieces, so they must not match.
-            division: sums as u32 | (DEVICE_SLOTS as u32) << 8,
+            // Ranks with other slots cut other pieces, so they must not match.
+            division: sums as u32
+                | u32::from(slot_bytes != DEVICE_SLOT_BYTES) << 7
+                | (DEVICE_SLOTS as u32) << 8
+                | u32::from(layout) << LAYOUT_SHIFT,
         };
         let task = Task {
             way,
@@ -653,7 +687,10 @@ impl Request<'_> {
             own: None,
             count,
         };
-        Ok(Plan::Collective { descriptor, body: Body::Device(Box::new(DeviceOp::new(task, device, sums))) })
+        Ok(Plan::Collective {
+            descriptor,
+            body: Body::Device(Box::new(DeviceOp::new(task, device, sums, slot_bytes))),
+        })
     }
 
     /// An all-reduce among all ranks, by whichever way suits it.

@@ -112,7 +112,7 @@ impl Communicator {
         let output = [crate::RawBuf { ptr: all.as_mut_ptr(), count: all.len() }];
         let request =
             Request { operation: Operation::AllGather, dtype: DType::U8, input: &input, output: &output };
-        let options = SubmitOptions { inline: true, wait_follows: true, timeout: Some(timeout) };
+        let options = SubmitOptions { inline: true, wait_follows: true, timeout: Some(timeout), layout: 0 };
         // SAFETY: both buffers live until wait() has returned, and nobody else touches them.
         unsafe { self.submit(&request, options, None) }?.wait()?;
         Ok(all)

@@ -540,7 +540,7 @@ impl Wire {
                 }
             },
             MessageKind::EagerP2p => match self.find_posted(rank, header.part) {
-                Some(posted) if posted.len == payload => {
+                Some(posted) if posted.accepts(payload, header.descriptor.dtype) => {
                     self.taken(rank, header.sequence);
                     (InFlight::P2pReceived { id: posted.id }, posted.ptr)
                 }
@@ -550,6 +550,7 @@ impl Wire {
                         tag: header.part,
                         send_id: header.sequence,
                         len: payload,
+                        dtype: header.descriptor.dtype,
                         data: None,
                     };
                     self.match_p2p(posted, message);
@@ -602,6 +603,7 @@ impl Wire {
                     tag: header.part,
                     send_id: header.sequence,
                     len: usize::try_from(header.len).unwrap_or(usize::MAX),
+                    dtype: header.descriptor.dtype,
                     data: None,
                 };
                 match self.find_posted(rank, header.part) {
@@ -700,6 +702,7 @@ impl Wire {
                     tag: header.part,
                     send_id: header.sequence,
                     len: data.len(),
+                    dtype: header.descriptor.dtype,
                     data: Some(data),
                 };
                 // A receive may have been posted while the bytes came in.

@@ -31,9 +31,12 @@ def _parse() -> argparse.Namespace:
     )
     add("--ranks", type=int, help="the number of ranks without a launcher (default: one for each GPU, at least 2)")
     add(
-        "--mib", type=float, default=256, help="the size of the largest message and of the model (default: %(default)s)"
+        "--mib",
+        type=float,
+        default=256,
+        help="the size of the largest message and of the model; routes are timed up to 8 times that (default: %(default)s)",
     )
-    add("--time-limit", type=float, default=120, help="seconds for each check and backend (default: %(default)s)")
+    add("--time-limit", type=float, default=300, help="seconds for each check and backend (default: %(default)s)")
     add("--no-nccl", action="store_true", help="skip the comparison with NCCL")
     arguments = parser.parse_args()
     if unknown := [check for check in arguments.checks if check not in CHECKS]:
@@ -88,7 +91,7 @@ def _store(devices: list[Outcome], report: Report) -> str:
     """Records a complete run's verdict on the hardware. Returns the lines to print."""
     found = None if report.failures else thresholds(report.seconds("routes"))
     try:
-        store_thresholds(devices, found)
+        store_thresholds(devices, found, report.result("routes"))
     except OSError as error:
         return f"Cannot store the thresholds: {error}. Set FIREFLY_GPU_THRESHOLDS to a writable file."
     if found is None:

@@ -225,7 +225,7 @@ def killed_rank(settings: Settings) -> Measurement:
 
 
 def streams(settings: Settings) -> Measurement:
-    """Repeats checks with stream-ordered collectives, which become the default on hardware that passes."""
+    """Repeats checks with stream-ordered collectives."""
     os.environ["FIREFLY_REDUCE_STREAMS"] = "1"
     result = Measurement()
     for name in ("all_reduce", "reduce", "broadcast", "all_gather", "reduce_scatter", "many_groups", "ddp", "fsdp2"):

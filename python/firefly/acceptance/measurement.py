@@ -32,6 +32,8 @@ class Measurement:
     """Of results that must be bitwise identical with NCCL's."""
     losses: list[float] = field(default_factory=list)
     peak_bytes: int | None = None
+    transport: str | None = None
+    """The transports between ffreduce's ranks, if the times depend on them."""
 
 
 def require(condition: object, message: str) -> None:

@@ -59,9 +59,12 @@ class Report:
         return lines
 
     def seconds(self, check: str) -> dict[str, float]:
-        """A check's times under ffreduce, or under its only backend."""
+        return dict(self.result(check).get("seconds", {}))
+
+    def result(self, check: str) -> dict[str, Any]:
+        """A check's summary under ffreduce, or under its only backend."""
         backends = self._checks.get(check, {})
-        return dict(backends.get("ffreduce", backends.get("nccl", {})).get("seconds", {}))
+        return dict(backends.get("ffreduce", backends.get("nccl", {})))
 
     def _summary(self, ranks: list[Outcome]) -> dict[str, Any]:
         """Times and memory are the maximum over all ranks."""
@@ -71,6 +74,7 @@ class Report:
         summary = {
             "seconds": seconds if self.has_times else None,
             "losses": ranks[0]["losses"],
+            "transport": ranks[0].get("transport"),
             "peak_bytes": max(each.get("peak_bytes") or 0 for each in ranks),
         }
         return {name: value for name, value in summary.items() if value}

@@ -10,15 +10,19 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from ..backend import stats
 from .measurement import Measurement, Settings, require, timed
 
 __all__ = ["LIBRARY", "routes", "store_thresholds", "thresholds", "thresholds_file"]
 
 LIBRARY = Path(__file__).parents[1] / "libffnccl.so"
 _COLLECTIVES = ("all_reduce", "reduce_scatter", "all_gather")
-_SIZES = (1 << 20, 4 << 20, 25 << 20)
-"""The last is DDP's bucket size. The largest message is added."""
-_REPEATS = 10
+_SIZES = (1 << 20, 4 << 20, 25 << 20, 128 << 20, 416 << 20)
+"""They include DDP's bucket size and a layer of Llama 8B. The largest size is added."""
+_LARGEST_SIZE_FACTOR = 8
+"""It gives 2 GiB by default, which covers a layer of Llama 70B in bf16."""
+_MAX_REPEATS = 10
+_BYTES_PER_TIMING = 2 << 30
 _MIN_SPEEDUP = 1.05
 """Smaller differences may be noise."""
 
@@ -28,9 +32,11 @@ def _prepare(name: str, size: int, group: Any) -> tuple[Callable[[], Any], torch
     rank, world = dist.get_rank(), dist.get_world_size()
     block = max(1, size // 2 // world)
     # Only one rank contributes to each element, so that sums are exact on any number of ranks.
-    indices = torch.arange(block * world, device="cuda")
-    total = indices.remainder(251).bfloat16()
-    whole = total * (indices.remainder(world) == rank)
+    indices = torch.arange(251 * world, device="cuda")
+    values = indices.remainder(251).bfloat16()
+    own = values * (indices.remainder(world) == rank)
+    # Indices for the whole tensor would take four times its memory.
+    total, whole = (each.repeat(block // 251 + 1)[: block * world] for each in (values, own))
     part = total[rank * block : (rank + 1) * block]
     if name == "all_reduce":
         return lambda: dist.all_reduce(whole, group=group, async_op=True), whole, total
@@ -40,7 +46,9 @@ def _prepare(name: str, size: int, group: Any) -> tuple[Callable[[], Any], torch
     return lambda: dist.reduce_scatter_tensor(output, whole, group=group, async_op=True), output, part
 
 
-def _time_beside_computation(start: Callable[[], Any], compute: Callable[[], object], products: int) -> float:
+def _time_beside_computation(
+    start: Callable[[], Any], compute: Callable[[], object], products: int, size: int
+) -> float:
     """NCCL's kernels slow the computation down, and ffreduce's copies do not. Only their joint time shows that."""
 
     def step() -> None:
@@ -49,7 +57,7 @@ def _time_beside_computation(start: Callable[[], Any], compute: Callable[[], obj
             compute()
         work.wait()
 
-    return timed(step, _REPEATS)
+    return timed(step, max(2, min(_MAX_REPEATS, _BYTES_PER_TIMING // size)))
 
 
 def routes(settings: Settings) -> Measurement:
@@ -59,7 +67,7 @@ def routes(settings: Settings) -> Measurement:
     groups: dict[str, Any] = {}
     os.environ["FIREFLY_NCCL_MIN_BYTES"] = "1"
     for route in ("nccl", "ffreduce"):
-        os.environ["FIREFLY_NCCL"] = route  # a communicator reads it at its first collective
+        os.environ["FIREFLY_NCCL"] = route  # a communicator reads it when NCCL creates it
         groups[route] = dist.new_group()
         dist.all_reduce(torch.zeros(1, device="cuda"), group=groups[route])
     width = min(4096, max(8, settings.max_bytes >> 16))
@@ -69,9 +77,12 @@ def routes(settings: Settings) -> Measurement:
         return matrix @ matrix
 
     compute()
-    product_seconds, result = timed(compute, _REPEATS), Measurement()
+    product_seconds, result = timed(compute, _MAX_REPEATS), Measurement()
+    own_group: Any = dist.new_group(backend="ffreduce")
+    result.transport = stats(own_group)["transport"]
+    largest = _LARGEST_SIZE_FACTOR * settings.max_bytes
     for name in _COLLECTIVES:
-        for size in sorted({min(size, settings.max_bytes) for size in (*_SIZES, settings.max_bytes)}):
+        for size in sorted({min(size, largest) for size in (*_SIZES, largest)}):
             products = 0
             for route, group in groups.items():
                 start, output, expected = _prepare(name, size, group)
@@ -80,8 +91,9 @@ def routes(settings: Settings) -> Measurement:
                 require(torch.equal(output, expected), f"{name} of {size} bytes is wrong on the route {route}")
                 require((routed_bytes() > before) == (route == "ffreduce"), f"{name} did not take the route {route}")
                 if route == "nccl":  # as much computation as NCCL could hide
-                    products = round(_time_beside_computation(start, compute, 0) / product_seconds)
-                result.seconds[f"{name} {size} {route}"] = _time_beside_computation(start, compute, products)
+                    products = round(_time_beside_computation(start, compute, 0, size) / product_seconds)
+                result.seconds[f"{name} {size} {route}"] = _time_beside_computation(start, compute, products, size)
+                del start, output, expected  # before the next tensors are allocated
     return result
 
 
@@ -102,17 +114,28 @@ def thresholds_file() -> Path:
     return Path(os.environ.get("FIREFLY_GPU_THRESHOLDS") or directory / "firefly/gpu-thresholds.json")
 
 
-def store_thresholds(devices: list[dict[str, Any]], found: dict[str, int | None] | None) -> None:
-    """Replaces the entry of this hardware. `None` removes it."""
+def store_thresholds(devices: list[dict[str, Any]], found: dict[str, int | None] | None, check: dict[str, Any]) -> None:
+    """Replaces the entry of this hardware and number of work queues. `None` removes it."""
     local = sum(device["node"] == devices[0]["node"] for device in devices)
     hardware = {"gpu": devices[0]["name"], "ranks_per_node": local, "multi_node": local < len(devices)}
+    queues = os.environ.get("CUDA_DEVICE_MAX_CONNECTIONS", "8")
+
+    def is_replaced(entry: dict[str, Any]) -> bool:
+        return hardware.items() <= entry.items() and entry.get("queues", queues) == queues
+
     path = thresholds_file()
     try:
-        entries = [entry for entry in json.loads(path.read_bytes()) if not hardware.items() <= entry.items()]
+        entries = [entry for entry in json.loads(path.read_bytes()) if not is_replaced(entry)]
     except (FileNotFoundError, ValueError, TypeError, AttributeError):
         entries = []  # the library rejects a damaged file as a whole
     if found is not None:
-        entries.append(hardware | found)
+        conditions = {
+            "nodes": len({device["node"] for device in devices}),
+            "transport": check.get("transport", ""),
+            "queues": queues,
+            "max_bytes": max((int(case.split()[1]) for case in check.get("seconds", ())), default=0),
+        }
+        entries.append(hardware | conditions | found)
     elif not path.exists():
         return
     path.parent.mkdir(parents=True, exist_ok=True)

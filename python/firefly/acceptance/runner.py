@@ -59,7 +59,7 @@ class Supervisor:
     def __init__(self, ranks: int | None, time_limit: float) -> None:
         for name in _REMOVED_VARIABLES:
             os.environ.pop(name, None)
-        # Whatever an earlier run has stored, only the checks of these features use them.
+        # Whatever the job has selected, only the checks of these features use them.
         os.environ.update(FIREFLY_REDUCE_STREAMS="0", FIREFLY_NCCL="nccl")
         # The fork server needs the library from its start.
         os.environ["LD_PRELOAD"] = f"{LIBRARY} {os.environ.get('LD_PRELOAD', '')}".strip()

@@ -49,6 +49,7 @@ CUresult cuDeviceGetPCIBusId(char* address, int length, CUdevice device) {
 }
 
 CUresult cuDevicePrimaryCtxGetState(CUdevice device, unsigned* flags, int* active) {
+  if (standin::hasShutDown()) return CUDA_ERROR_DEINITIALIZED;
   *flags = 0;
   *active = standinContexts() >> device & 1;
   return CUDA_SUCCESS;
@@ -84,6 +85,13 @@ CUresult cuThreadExchangeStreamCaptureMode(CUstreamCaptureMode* mode) {
 
 CUresult cuMemAlloc(CUdeviceptr* address, size_t bytes) { return result(cudaMalloc(reinterpret_cast<void**>(address), bytes)); }
 CUresult cuMemFree(CUdeviceptr address) { return result(cudaFree(pointer(address))); }
+CUresult cuMemAllocAsync(CUdeviceptr* address, size_t bytes, CUstream) { return cuMemAlloc(address, bytes); }
+
+CUresult cuMemFreeAsync(CUdeviceptr address, CUstream stream) {
+  standin::freeBehind(stream, pointer(address));
+  return CUDA_SUCCESS;
+}
+
 CUresult cuMemHostRegister(void* host, size_t bytes, unsigned flags) { return result(cudaHostRegister(host, bytes, flags)); }
 CUresult cuMemHostUnregister(void* host) { return result(cudaHostUnregister(host)); }
 

@@ -17,6 +17,12 @@ void launch(void* stream, const std::string& name, std::function<void()> body);
 // Enqueues a write of a 32-bit word, or a wait until the word has reached the value.
 void accessWord(void* stream, uint32_t* address, uint32_t value, bool writes);
 
+// Frees device memory when the stream gets there, without waiting for the device.
+void freeBehind(void* stream, void* pointer);
+
+// The driver shuts down in an exit handler, before the destructors of shared libraries run.
+bool hasShutDown();
+
 } // namespace standin
 
 extern "C" uint64_t standinContexts();

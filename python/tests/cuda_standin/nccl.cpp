@@ -13,6 +13,8 @@
 #include <fstream>
 #include <map>
 #include <random>
+#include <thread>
+#include <utility>
 #include <vector>
 
 #include "launch.h"
@@ -21,6 +23,8 @@
 struct ncclComm {
   std::string name;
   int size, rank;
+  bool blocking = true;
+  std::atomic<bool> inProgress{false}; // another thread is enqueuing its operations
   int device = standin::currentDevice;
   cudaEvent_t latest = nullptr; // the end of its latest operation, which the next one waits for
   std::atomic<bool> aborted{false};
@@ -97,8 +101,8 @@ void reduce(ncclComm_t comm, const std::string& tag, void* output, size_t count,
         Total& total = totals[i];
         total = from == 0    ? value
             : op == ncclProd ? total * value
-            : op == ncclMax  ? std::max(total, value)
-            : op == ncclMin  ? std::min(total, value)
+            : op == ncclMax  ? (total != total ? value : std::max(total, value)) // both ignore a NaN
+            : op == ncclMin  ? (total != total ? value : std::min(total, value))
                              : total + value;
       }
     }
@@ -113,10 +117,12 @@ struct Operation {
   std::function<void()> send, receive;
 };
 thread_local int groupDepth = 0;
-thread_local std::map<cudaStream_t, std::vector<Operation>> grouped;
+using Group = std::map<cudaStream_t, std::vector<Operation>>;
+thread_local Group grouped;
+thread_local std::vector<std::pair<ncclComm_t*, ncclComm_t>> splits; // stored when the group ends
 
-void launchGroup() {
-  for (auto& [stream, operations] : grouped) {
+void enqueue(const Group& group) {
+  for (auto& [stream, operations] : group) {
     for (const Operation& operation : operations) {
       if (!operation.comm->latest) cudaEventCreateWithFlags(&operation.comm->latest, cudaEventDisableTiming);
       else cudaStreamWaitEvent(stream, operation.comm->latest, 0);
@@ -129,13 +135,33 @@ void launchGroup() {
     });
     for (const Operation& operation : operations) cudaEventRecord(operation.comm->latest, stream);
   }
-  grouped.clear();
 }
 
+// The operations of non-blocking communicators are enqueued later, by another thread.
+ncclResult_t launchGroup() {
+  for (const auto& [output, comm] : std::exchange(splits, {})) *output = comm;
+  const Group group = std::exchange(grouped, {});
+  std::vector<ncclComm_t> deferred;
+  for (const auto& [stream, operations] : group)
+    for (const Operation& operation : operations)
+      if (!operation.comm->blocking && !operation.comm->inProgress.exchange(true)) deferred.push_back(operation.comm);
+  if (deferred.empty()) return enqueue(group), ncclSuccess;
+  std::thread([=] {
+    cudaSetDevice(deferred[0]->device);
+    usleep(200);
+    enqueue(group);
+    for (ncclComm_t comm : deferred) comm->inProgress = false;
+  }).detach();
+  return ncclInProgress;
+}
+
+// NCCL checks the communicator through its exported function, which a preloaded library may have replaced.
 ncclResult_t submit(cudaStream_t stream, Operation operation) {
+  ncclResult_t state;
+  ncclCommGetAsyncError(operation.comm, &state);
+  if (state != ncclSuccess) return state == ncclInProgress ? ncclInvalidArgument : state;
   grouped[stream].push_back(std::move(operation));
-  if (groupDepth == 0) launchGroup();
-  return ncclSuccess;
+  return groupDepth == 0 ? launchGroup() : ncclSuccess;
 }
 
 constexpr int kAllRanks = -1;
@@ -196,8 +222,9 @@ ncclResult_t ncclCommInitRank(ncclComm_t* comm, int size, ncclUniqueId id, int r
   return ncclSuccess;
 }
 
-ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id, int rank, ncclConfig_t*) {
-  return ncclCommInitRank(comm, size, id, rank);
+ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id, int rank, ncclConfig_t* config) {
+  *comm = new ncclComm{id.internal, size, rank, !config || config->blocking != 0};
+  return ncclSuccess;
 }
 
 ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* comm, ncclConfig_t*) {
@@ -211,8 +238,10 @@ ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* co
     size += other[0] == color;
     rank += other[0] == color && std::pair(other[1], from) < std::pair(key, parent->rank);
   }
-  *comm = color == NCCL_SPLIT_NOCOLOR ? nullptr : new ncclComm{parent->name + tag + "-" + std::to_string(color), size, rank};
-  return ncclSuccess;
+  *comm = nullptr;
+  const std::string name = parent->name + tag + "-" + std::to_string(color);
+  if (color != NCCL_SPLIT_NOCOLOR) splits.emplace_back(comm, new ncclComm{name, size, rank, parent->blocking});
+  return groupDepth == 0 ? launchGroup() : ncclSuccess;
 }
 
 ncclResult_t ncclCommCount(const ncclComm_t comm, int* size) {
@@ -230,8 +259,15 @@ ncclResult_t ncclCommCuDevice(const ncclComm_t comm, int* device) {
   return ncclSuccess;
 }
 
-ncclResult_t ncclCommGetAsyncError(ncclComm_t, ncclResult_t* error) { return *error = ncclSuccess; }
-ncclResult_t ncclCommFinalize(ncclComm_t) { return ncclSuccess; }
+ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* error) {
+  *error = comm->inProgress ? ncclInProgress : ncclSuccess;
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommFinalize(ncclComm_t comm) {
+  return comm->latest && cudaEventSynchronize(comm->latest) ? ncclUnhandledCudaError : ncclSuccess;
+}
+
 ncclResult_t ncclCommDeregister(const ncclComm_t, void*) { return ncclSuccess; }
 
 ncclResult_t ncclCommRegister(const ncclComm_t, void* buffer, size_t, void** handle) {
@@ -239,7 +275,7 @@ ncclResult_t ncclCommRegister(const ncclComm_t, void* buffer, size_t, void** han
   return ncclSuccess;
 }
 
-// Waits for queued operations, so that peers get this rank's data before it exits.
+// It frees device memory, which waits for the whole device.
 ncclResult_t ncclCommDestroy(ncclComm_t) { return cudaDeviceSynchronize() ? ncclUnhandledCudaError : ncclSuccess; }
 
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
@@ -265,8 +301,7 @@ ncclResult_t ncclGroupStart() {
 }
 
 ncclResult_t ncclGroupEnd() {
-  if (--groupDepth == 0) launchGroup();
-  return ncclSuccess;
+  return --groupDepth == 0 ? launchGroup() : ncclSuccess;
 }
 
 // The stand-in estimates no times, but it drops the operations as NCCL does.
@@ -300,7 +335,7 @@ ncclResult_t ncclBroadcast(const void* input, void* output, size_t count, ncclDa
 }
 
 ncclResult_t ncclBcast(void* buffer, size_t count, ncclDataType_t type, int root, ncclComm_t comm, cudaStream_t stream) {
-  return submit(comm, stream, {.input = buffer, .output = buffer, .count = count, .type = type, .source = root});
+  return ncclBroadcast(buffer, buffer, count, type, root, comm, stream); // through the exported function, as in NCCL
 }
 
 ncclResult_t ncclAllGather(const void* input, void* output, size_t count, ncclDataType_t type, ncclComm_t comm,

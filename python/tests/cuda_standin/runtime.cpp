@@ -42,7 +42,7 @@ struct State {
   std::atomic<uint64_t> contexts{0}, pageableBytes{0}, kernels{0};
   std::atomic<int> failingQueries{0};
   std::atomic<double> copyRate{0};
-  std::atomic<bool> capturing{false}, registrationFails{false};
+  std::atomic<bool> capturing{false}, registrationFails{false}, shutDown{false};
 };
 
 State& state = *new State; // never destroyed, because stream threads outlive static destructors
@@ -60,7 +60,12 @@ void useContext() {
   static std::once_flag first;
   std::call_once(first, [] {
     static const pid_t process = getpid();
+    // A context maps the device's file.
+    const int file = memfd_create("/dev/nvidia0", MFD_CLOEXEC);
+    mmap(nullptr, 1, PROT_NONE, MAP_SHARED, file, 0);
+    close(file);
     atexit([] {
+      state.shutDown = true;
       if (getpid() == process) streams.stop();
     });
   });
@@ -100,16 +105,20 @@ cudaError_t allocate(void** pointer, size_t bytes, int device) {
   return cudaSuccess;
 }
 
-// Freeing and unregistering wait for the device.
-cudaError_t release(void* pointer, bool unmap) {
-  useContext();
-  if (!pointer) return cudaSuccess;
-  streams.drain(currentDevice);
+cudaError_t releaseNow(void* pointer, bool unmap) {
   Lock lock(state.mutex);
   const auto region = state.regions.extract(static_cast<char*>(pointer));
   if (!region) return result(cudaErrorInvalidValue);
   if (unmap) munmap(pointer, region.mapped().bytes);
   return cudaSuccess;
+}
+
+// Freeing and unregistering wait for the device.
+cudaError_t release(void* pointer, bool unmap) {
+  useContext();
+  if (!pointer) return cudaSuccess;
+  streams.drain(currentDevice);
+  return releaseNow(pointer, unmap);
 }
 
 // Machine code cannot run here. Ignoring it would give wrong numbers silently.
@@ -130,6 +139,12 @@ void launch(void* handle, const std::string& name, std::function<void()> body) {
   state.kernels++;
   streams.enqueue(stream, {.body = std::move(body)});
 }
+
+void freeBehind(void* stream, void* pointer) {
+  streams.enqueue(useStream(static_cast<cudaStream_t>(stream)), {.body = [=] { releaseNow(pointer, true); }});
+}
+
+bool hasShutDown() { return state.shutDown; }
 
 void accessWord(void* stream, uint32_t* address, uint32_t value, bool writes) {
   Task task;

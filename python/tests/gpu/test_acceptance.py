@@ -44,7 +44,7 @@ def test_all_checks_pass_under_torchrun(tmp_path):
     ]
     result, report = accept(tmp_path, launcher=[*launcher, "--local-addr=127.0.0.1"])
     assert result.returncode == 0 and report["passed"], result.stdout
-    assert list(report["checks"]) == list(CHECKS)
+    assert list(report["checks"]) == list(CHECKS) and report["checks"]["routes"]["nccl"]["transport"] == "shm"
     assert {name for name, check in report["checks"].items() if "nccl" not in check} == FFREDUCE_ONLY
 
 
@@ -85,6 +85,10 @@ def test_ffreduce_gets_the_sizes_from_which_it_always_wins(tmp_path, monkeypatch
 
     monkeypatch.setenv("FIREFLY_GPU_THRESHOLDS", str(file := tmp_path / "new/thresholds"))
     one_node, two_nodes = ([{"name": "L4", "node": node} for node in nodes] for nodes in ("aa", "aabb"))
+    check = {"seconds": seconds, "transport": "shm+rdma"}
     for devices, result in ((one_node, found), (two_nodes, {}), (two_nodes, found), (one_node, None)):
-        store_thresholds(devices, result)
-    assert json.loads(file.read_text()) == [{"gpu": "L4", "ranks_per_node": 2, "multi_node": True, **found}]
+        store_thresholds(devices, result, check)
+    monkeypatch.setenv("CUDA_DEVICE_MAX_CONNECTIONS", "1")
+    store_thresholds(two_nodes, found, check)
+    entry = {"gpu": "L4", "ranks_per_node": 2, "multi_node": True, "nodes": 2, "transport": "shm+rdma", "max_bytes": 256}
+    assert json.loads(file.read_text()) == [entry | found | {"queues": queues} for queues in "81"]

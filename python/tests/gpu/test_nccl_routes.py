@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from firefly.checkpoint import Checkpoints
 from gpu_harness import filled, on_gpus, standin_only, values
-from harness import error_of
+from harness import RankFailed, error_of
 from test_random_programs import SEEDS, Program
 from torch import nn
 from torch.distributed.fsdp import fully_shard
@@ -133,7 +133,7 @@ def test_captured_small_and_custom_calls_stay_on_nccl():
 @pytest.mark.parametrize(
     ("variables", "reason"),
     [
-        ([{"FIREFLY_NCCL": ""}] * 2, "2 x CUDA stand-in on one node; run `python -m firefly.acceptance`"),
+        ([{"FIREFLY_NCCL": ""}] * 2, "no thresholds are stored for these GPUs"),
         ([{}, {"FIREFLY_NCCL": "auto"}], "ranks 0 and 1 differ in FIREFLY_NCCL"),
         ([{}, {"FIREFLY_SOCKET_IFNAME": "none"}], "cannot start on rank 1: FIREFLY_SOCKET_IFNAME=none matches no"),
         ([{"FIREFLY_STANDIN_NCCL_VERSION": "30000"}] * 2, "its version 30000 is unknown"),
@@ -155,13 +155,33 @@ def test_all_ranks_stay_on_nccl_if_one_cannot_register_memory():
     assert [result[:2] for result in results] == [([2.0], 0)] * 2 and "rank 1: cuMemHostRegister" in results[0][2]
 
 
+MEASURED = {"gpu": "CUDA stand-in", "ranks_per_node": 2, "multi_node": False, "nodes": 1, "transport": "shm"}
+MEASURED |= {"queues": "8", "max_bytes": 6 * LARGE, "all_reduce": 4 * LARGE}
+
+
+@pytest.mark.parametrize(
+    ("entry", "variables", "reason"),
+    [
+        (MEASURED, {"NCCL_SHM_DISABLE": "1"}, "it would use tcp, but the thresholds were measured with shm"),
+        (MEASURED, {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}, "CUDA_DEVICE_MAX_CONNECTIONS=1; run"),
+        (MEASURED | {"ranks_per_node": 4}, {}, "2 x CUDA stand-in on one node"),
+        ({name: MEASURED[name] for name in ("gpu", "ranks_per_node", "multi_node", "all_reduce")}, {}, "no thresholds"),
+    ],
+)
+def test_thresholds_apply_only_to_what_was_measured(entry, variables, reason, tmp_path):
+    (tmp_path / "thresholds").write_text(json.dumps([entry]))
+    variables = variables | {"FIREFLY_NCCL": "auto", "FIREFLY_GPU_THRESHOLDS": str(tmp_path / "thresholds")}
+    results = on_nccl(2, sum_of_large, environment=lambda _: variables)
+    assert [result[:2] for result in results] == [([2.0], 0)] * 2 and reason in results[0][2]
+
+
 def test_rank_0s_thresholds_decide_in_the_automatic_mode(tmp_path):
-    entry = {"gpu": "CUDA stand-in", "ranks_per_node": 2, "multi_node": False, "all_reduce": 4 * LARGE}
-    (tmp_path / "0").write_text(json.dumps([entry | {"multi_node": True, "all_reduce": 1}, entry]))
+    (tmp_path / "0").write_text(json.dumps([MEASURED | {"multi_node": True, "all_reduce": 1}, MEASURED]))
 
     def body(rank):
         tensor = filled(2 * LARGE, 1.0)
         dist.all_reduce(tensor[1:LARGE])
+        dist.all_reduce(tensor)  # larger than measured
         dist.all_gather_into_tensor(tensor, tensor[LARGE:].clone())
         return sum_of_large(rank)[:2]
 
@@ -188,3 +208,20 @@ def test_a_killed_rank_is_reported_as_by_nccl_and_nothing_is_saved(tmp_path):
 
     variables = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "2", "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "10"}
     assert "rank 1 died" in on_nccl(2, body, expect_killed=[1], environment=lambda _: variables, watchdog=60)[0]
+
+
+def test_with_torchs_defaults_a_failure_ends_the_process_before_it_saves(tmp_path):
+    def body(rank):
+        tensor, signal_group = filled(LARGE, 1.0), dist.new_group(backend="gloo")
+        if rank == 0:
+            dist.all_reduce(tensor)
+        with contextlib.suppress(RuntimeError):
+            dist.barrier(signal_group)
+        if rank == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        torch.save(tensor.cpu(), tmp_path / "saved")
+
+    variables = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "10"}
+    with pytest.raises(RankFailed, match="rank 0: died with exit code -6"):  # the watchdog aborts
+        on_nccl(2, body, expect_killed=[1], environment=lambda _: variables, watchdog=60)
+    assert not (tmp_path / "saved").exists()

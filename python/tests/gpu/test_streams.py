@@ -1,8 +1,6 @@
 """The torch backend's stream-ordered collectives."""
 
 import contextlib
-import ctypes
-import json
 import os
 import signal
 
@@ -93,51 +91,47 @@ def test_a_message_that_arrives_while_a_kernel_loads_does_not_stop_the_engine():
     assert on_gpus(2, body, timeout=20) == [([-4.0], [1.0]), ([4.0], [1.0])]
 
 
-def test_a_killed_rank_releases_the_stream_and_nothing_is_saved(tmp_path):
+def test_after_a_failure_the_process_ends_before_it_can_save_the_output(tmp_path):
     def body(rank):
-        alone, _ = dist.new_subgroups(1)
-        tensor, signal_group = filled(6 << 20, 1.0), dist.new_group(backend="gloo")
+        tensor, signal_group = filled(1000, 1.0), dist.new_group(backend="gloo")
         if rank == 0:
             dist.all_reduce(tensor)
         with contextlib.suppress(RuntimeError):  # the other rank may die before this one has left the barrier
             dist.barrier(signal_group)
         if rank == 1:
             os.kill(os.getpid(), signal.SIGKILL)
-        torch.cuda.synchronize()
-        saving = error_of(lambda: Checkpoints(tmp_path, group=alone).save(1, {"tensor": tensor}))
-        next_call = error_of(lambda: dist.all_reduce(tensor))
-        firefly.clear_failure()
-        return saving[1], next_call[1]
-
-    for message in on_gpus(2, body, expect_killed=[1])[0]:
-        assert "rank 1 died" in message, message
-
-
-@pytest.mark.parametrize(("gpu", "expected"), [("CUDA stand-in", 1), ("another GPU", 0)])
-def test_the_default_follows_the_acceptance_test(gpu, expected, tmp_path, monkeypatch):
-    (tmp_path / "results").write_text(json.dumps([{"gpu": gpu, "ranks_per_node": 8, "multi_node": False}]))
-    monkeypatch.setenv("FIREFLY_GPU_THRESHOLDS", str(tmp_path / "results"))
-    monkeypatch.delenv("FIREFLY_REDUCE_STREAMS")
-
-    def body(rank):
-        tensor = filled(10, 1.0)
-        dist.all_reduce(tensor)
-        return values(tensor), firefly.stats()["stream_ordered"]
-
-    assert on_gpus(2, body) == [([2.0], expected)] * 2
-
-
-def test_a_failure_that_no_call_raises_fails_the_process():
-    def body(rank):
-        tensor, signal_group = filled(1000, 1.0), dist.new_group(backend="gloo")
-        if rank == 0:
-            dist.all_reduce(tensor)
-        with contextlib.suppress(RuntimeError):
-            dist.barrier(signal_group)
-        if rank == 1:
-            os.kill(os.getpid(), signal.SIGKILL)
-        torch.cuda.synchronize()
-        ctypes.CDLL(None).exit(0)
+        torch.save(tensor.cpu(), tmp_path / "saved")
 
     with pytest.raises(RankFailed, match=r"(?s)rank 0: died with exit code 1.*rank 1 died.*exiting with 1"):
         on_gpus(2, body, expect_killed=[1])
+    assert not (tmp_path / "saved").exists()
+
+
+def test_a_program_that_aborts_its_group_continues_but_saves_no_checkpoint(tmp_path):
+    def body(rank):
+        alone, _ = dist.new_subgroups(1)
+        tensor, signal_group, error = filled(6 << 20, 1.0), dist.new_group(backend="gloo"), None
+        if rank == 0:
+            dist.all_reduce(tensor)
+            dist.group.WORLD.abort()
+            torch.cuda.synchronize()
+            error = error_of(lambda: Checkpoints(tmp_path, group=alone).save(1, {"tensor": tensor}))[1]
+        dist.barrier(signal_group)
+        return error
+
+    assert "abort() of the process group was called" in on_gpus(2, body)[0]
+
+
+@pytest.mark.slow
+def test_a_layer_of_a_large_model_does_not_block_the_host():
+    def body(rank):
+        whole = filled(104 << 20, rank + 1.0)
+        part = whole.chunk(2)[rank]
+        torch.cuda.synchronize()
+        with standin.held():
+            dist.all_reduce(whole)
+            dist.reduce_scatter_tensor(part, whole)
+            dist.all_gather_into_tensor(whole, part)
+        return values(whole)
+
+    assert on_gpus(2, body) == [[6.0]] * 2

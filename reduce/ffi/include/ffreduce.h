@@ -130,8 +130,8 @@ typedef enum ffr_redop {
  * are FFR_F32; those types themselves are taken only if each rank has one leaf.
  *
  * SEND and RECV match by (sender, receiver, tag) in issue order, apart from the collectives:
- * they may be issued before, between or after them, on either side. Counts and dtypes of a
- * matching pair must be equal in bytes. A RECV or RECV_ANY that times out before a matching
+ * they may be issued before, between or after them, on either side. A matching pair must have
+ * the same size in bytes, and the same dtype unless one is FFR_U8. A RECV or RECV_ANY that times out before a matching
  * message came ends alone: the group stays whole. */
 typedef enum ffr_op_kind {
     FFR_ALLREDUCE = 0,
@@ -309,7 +309,8 @@ typedef struct ffr_args {
     int32_t redop;        /* ffr_redop; reductions only */
     int32_t root;         /* reduce, broadcast, gather, scatter */
     int32_t peer;         /* send, recv */
-    uint32_t tag;         /* send, recv, recv_any; allreduce_leaves: how many leaves */
+    uint32_t tag;         /* send, recv, recv_any; allreduce_leaves: how many leaves; collectives on devices: 0, or
+                           * 16 bits that describe the order of the elements, which must be equal on all ranks */
     uint32_t flags;       /* FFR_SUBMIT_* */
     double factor;        /* PREMUL_SUM */
     uint64_t timeout_ms;  /* 0 = the group's */
@@ -371,15 +372,17 @@ void ffr_comm_sum_per_node(ffr_comm *comm, int32_t on);
 
 /* ---- stream-ordered collectives on CUDA devices (experimental) --------------------------------- */
 
-/* Loads the CUDA driver, and registers the group's staging memory with a device. Call it at most once for each group, and
- * do not register that memory yourself. With `only_if_accepted`, *out is NULL unless `python -m firefly.acceptance` has
+/* Loads the CUDA driver, and registers the group's staging memory with a device. All ranks of a group call it once, before
+ * any collective on devices. Do not register that memory yourself.
+ * With `only_if_accepted`, *out is NULL unless `python -m firefly.acceptance` has
  * passed on this kind of GPU. */
 typedef struct ffr_streams ffr_streams;
 ffr_status ffr_streams_create(ffr_comm *comm, int32_t cuda_device, int32_t only_if_accepted, ffr_streams **out);
 
 /* As ffr_submit_on_device, but enqueues all copies on `stream`, a cudaStream_t, and blocks only while the device's queue
  * is full. The buffers must stay until the stream has passed the collective. A group's collectives run one after another,
- * also on different streams. After a failure, `done` is called first. Then the streams continue, with invalid outputs. */
+ * also on different streams. After a failure, `done` is called first. When it returns, the streams continue with invalid
+ * outputs, so end the process there unless the program can discard all later results. */
 ffr_status ffr_submit_on_stream(ffr_comm *comm, const ffr_args *args, ffr_streams *streams, void *stream, ffr_op **op);
 
 /* Aborts the group if collectives are in flight, and waits for the device. NULL is nothing. */

@@ -5,7 +5,6 @@
 
 mod buffers;
 mod device;
-mod log;
 mod store;
 mod stream;
 mod types;
@@ -150,7 +149,7 @@ pub unsafe extern "C" fn ffr_comm_create(config: *const FfrConfig, out: *mut *mu
         if config.is_null() || out.is_null() {
             return invalid("ffr_comm_create: config and out must not be NULL");
         }
-        log::begin();
+        firefly_reduce::log::install();
         // SAFETY: valid by the caller's promise.
         match unsafe { create(config) } {
             Ok(communicator) => {
@@ -529,6 +528,7 @@ unsafe fn submit(
         inline: args.flags & SUBMIT_INLINE != 0,
         wait_follows: args.flags & SUBMIT_WAIT_FOLLOWS != 0,
         timeout: (args.timeout_ms > 0).then(|| Duration::from_millis(args.timeout_ms)),
+        layout: args.tag as u16,
     };
     let callback = args.done.map(|done| {
         let context = Context(args.done_ctx);
@@ -551,7 +551,7 @@ unsafe fn submit(
         match location {
             Location::Host => communicator.submit(&request, options, callback),
             Location::Device(device) => communicator.submit_on_device(&request, device, options, callback),
-            Location::Stream(streams, stream) => streams.enqueue(&request, stream, options.timeout, callback),
+            Location::Stream(streams, stream) => streams.enqueue(&request, stream, options, callback),
         }
     }
 }

@@ -1,19 +1,21 @@
 //! How a communicator's ranks agree on their routes and form their ffreduce group, through NCCL's all-gather.
 //!
-//! This follows the communicator's first collective, during which NCCL also blocks to connect. Once that collective has
+//! This needs an offer (`offer.rs`), and follows the first collective, in which NCCL also blocks to connect. Once that has
 //! ended, every rank is here, so a rank that stays silent lacks the library.
 
-use crate::communicator::{Communicator, Group};
+use crate::communicator::{Communicator, Group, drop_in_background};
 use crate::log::log_once;
-use crate::nccl::{self, IN_PROGRESS, KNOWN_VERSIONS, NcclResult, SUCCESS};
-use crate::policy::{Call, Kind, Mode, Route, Thresholds, UINT8};
+use crate::nccl::{self, IN_PROGRESS, NcclResult, SUCCESS};
+use crate::policy::{Call, Kind, Mode, Route, Thresholds, UINT8, measured_results, setting};
+use firefly_reduce::stream::acceptance::Accepted;
 use firefly_reduce::stream::cuda::Gpu;
-use firefly_reduce::stream::{Stream, Streams, acceptance};
-use firefly_reduce::{Config, DeviceSums, MemoryStore, ReduceError, Store, StoreError};
+use firefly_reduce::stream::{Stream, Streams};
+use firefly_reduce::{Config, MemoryStore, ReduceError, Store, StoreError};
 use firefly_types::{ByteSize, ClusterSecret};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
@@ -35,27 +37,12 @@ fn invalid(detail: String) -> ReduceError {
     ReduceError::Invalid { detail }
 }
 
-/// A variable's value, or `default`.
-fn setting<T>(
-    name: &str,
-    default: T,
-    expected: &str,
-    parse: fn(&str) -> Option<T>,
-) -> Result<T, ReduceError> {
-    match std::env::var(name).as_deref() {
-        Err(_) | Ok("") => Ok(default),
-        Ok(text) => parse(text).ok_or_else(|| invalid(format!("{name} must be {expected}, not {text:?}"))),
-    }
-}
-
 /// The route of a collective before the agreement. [`Route::FirstCall`] asks for the agreement.
 pub(crate) fn first_route(communicator: &Communicator, stream: Stream) -> Route {
-    let version = nccl::version().unwrap_or(0);
     let route = if communicator.size == 1 {
         Route::OneRank
-    } else if !KNOWN_VERSIONS.contains(&version) {
-        log_once(format!("NCCL gets all calls: its version {version} is unknown; update Firefly"));
-        Route::UnknownVersion
+    } else if let Err(route) = crate::offer::of(communicator.comm) {
+        route
     } else {
         match Gpu::open(communicator.device) {
             Ok(gpu) => return if gpu.is_capturing(stream) { Route::Captured } else { Route::FirstCall },
@@ -65,17 +52,23 @@ pub(crate) fn first_route(communicator: &Communicator, stream: Stream) -> Route 
             }
         }
     };
-    let _ = communicator.group.set(Err(route));
+    communicator.decide(Err(route));
     route
 }
 
-/// Runs the agreements of a batch's new communicators.
-pub(crate) fn agree_all(new: &[(Arc<Communicator>, Stream)]) -> Result<(), NcclResult> {
+/// Runs the agreements of a batch's new communicators. `result` is that of the batch.
+pub(crate) fn agree_all(new: &[(Arc<Communicator>, Stream)], result: NcclResult) -> Result<(), NcclResult> {
     // One thread that drives several ranks would wait for itself.
     let several_gpus = new.windows(2).any(|pair| pair[0].0.device != pair[1].0.device);
     for (communicator, stream) in new.iter().filter(|(communicator, _)| communicator.group.get().is_none()) {
-        let agreed = if several_gpus { Ok(Err(Route::SeveralGpus)) } else { agree(communicator, *stream) };
-        let _ = communicator.group.set(agreed.map_err(|error| communicator.fail(&error))?);
+        communicator.decide(if result == IN_PROGRESS {
+            // The program relies on calls that never block, and NCCL enqueues their kernels later.
+            Err(Route::NonBlocking)
+        } else if several_gpus {
+            Err(Route::SeveralGpus)
+        } else {
+            agree(communicator, *stream).map_err(|error| communicator.fail(&error))?
+        });
     }
     Ok(())
 }
@@ -116,6 +109,8 @@ struct Introduction {
 #[derive(Serialize, Deserialize)]
 struct Plan {
     thresholds: Thresholds,
+    /// The transports with which the thresholds were measured.
+    transport: Option<String>,
     /// Tells a job's communicators apart in errors and hang reports.
     name: String,
     secret: String,
@@ -159,8 +154,7 @@ impl Exchange<'_> {
         let Self { communicator, gpu, stream, timeout, .. } = *self;
         own.resize(MESSAGE_BYTES, b' ');
         let mut all = vec![0; MESSAGE_BYTES * communicator.size as usize];
-        // Leaked after an error: NCCL may still use it, and freeing would wait for that.
-        let buffer = std::mem::ManuallyDrop::new(gpu.allocate(all.len())?);
+        let buffer = gpu.allocate(all.len(), stream)?;
         let block = buffer.as_ptr().wrapping_add(MESSAGE_BYTES * communicator.rank as usize);
         // SAFETY: the block is inside the buffer.
         unsafe { gpu.copy(block, own.as_ptr(), MESSAGE_BYTES, stream) }?;
@@ -183,7 +177,6 @@ impl Exchange<'_> {
         await_stream(communicator, &gpu, stream, Some(2 * timeout))?;
         // SAFETY: both have this size.
         unsafe { gpu.copy(all.as_mut_ptr(), buffer.as_ptr(), all.len(), stream) }?;
-        drop(std::mem::ManuallyDrop::into_inner(buffer));
         Ok(all)
     }
 
@@ -231,36 +224,28 @@ fn decide(ranks: &[Introduction], gpu: &Gpu, forced_min_bytes: u64) -> Decision 
             format!("ranks 0 and {rank} differ in FIREFLY_NCCL or in Firefly's version"),
         ));
     }
-    let min_bytes = match first.mode {
-        Mode::Nccl => return Err((Route::Forced, "FIREFLY_NCCL is nccl".into())),
-        Mode::Ffreduce | Mode::Verify => [Some(forced_min_bytes); 3],
-        Mode::Auto => measured(ranks, &gpu.name())?,
+    let (thresholds, transport) = if first.mode == Mode::Auto {
+        let result = measured(ranks, &gpu.name())?;
+        (Thresholds { min_bytes: result.min_bytes(), max_bytes: result.max_bytes }, Some(result.transport))
+    } else if first.mode == Mode::Nccl {
+        return Err((Route::Forced, "FIREFLY_NCCL is nccl".into()));
+    } else {
+        (Thresholds { min_bytes: [Some(forced_min_bytes); 3], max_bytes: u64::MAX }, None)
     };
     let name = format!("nccl-{:08x}", RandomState::new().hash_one(()) as u32);
-    Ok(Plan { thresholds: Thresholds(min_bytes), name, secret: ClusterSecret::generate().to_hex() })
+    Ok(Plan { thresholds, transport, name, secret: ClusterSecret::generate().to_hex() })
 }
 
-/// The acceptance test's thresholds for ranks that are placed like these.
-fn measured(ranks: &[Introduction], gpu: &str) -> Result<[Option<u64>; 3], (Route, String)> {
-    let local = ranks.iter().filter(|rank| rank.node == ranks[0].node).count();
-    let multi_node = local < ranks.len();
-    let mut results = acceptance::results().map_err(|error| (Route::NoThresholds, error.to_string()))?;
-    results.retain(|result| result.gpu == gpu);
-    let layout =
-        format!("{local} x {gpu} on {}", if multi_node { "each of several nodes" } else { "one node" });
-    match results
-        .iter()
-        .find(|result| (result.ranks_per_node, result.multi_node) == (local as u64, multi_node))
-    {
-        Some(result) if result.min_bytes().iter().any(Option::is_some) => Ok(result.min_bytes()),
-        Some(_) => Err((Route::Slower, format!("it was faster in the acceptance test with {layout}"))),
-        None => Err((
-            Route::NoThresholds,
-            format!(
-                "no thresholds are stored for {layout}; run `python -m firefly.acceptance` with these GPUs"
-            ),
-        )),
-    }
+/// The acceptance test's result for ranks that are placed like these, on at least as many nodes.
+fn measured(ranks: &[Introduction], gpu: &str) -> Result<Accepted, (Route, String)> {
+    let local = ranks.iter().filter(|rank| rank.node == ranks[0].node).count() as u64;
+    let nodes = BTreeSet::from_iter(ranks.iter().map(|rank| &rank.node)).len() as u64;
+    let applies = |result: &Accepted| {
+        (&*result.gpu, result.ranks_per_node, result.multi_node) == (gpu, local, nodes > 1)
+            && nodes <= result.nodes
+    };
+    let place = if nodes > 1 { format!("each of {nodes} nodes") } else { "one node".into() };
+    Ok(measured_results(applies, &format!("{local} x {gpu} on {place}"))?.swap_remove(0))
 }
 
 fn form(
@@ -278,7 +263,12 @@ fn form(
     config.master_address = Some(std::env::var("MASTER_ADDR").unwrap_or_default());
     config.device = Some(gpu.pci_address());
     let members = firefly_reduce::Communicator::create(&config, exchange)?;
-    members.set_device_sums(DeviceSums::from_env(DeviceSums::PerNode)?);
+    let used = members.transports();
+    if let Some(measured) = plan.transport.as_ref().filter(|&measured| *measured != used) {
+        return Err(invalid(format!(
+            "it would use {used}, but the thresholds were measured with {measured}; check NCCL's network settings"
+        )));
+    }
     let streams = Streams::new(&members, gpu.driver()?)?;
     streams.hold_after_failure();
     Ok((members, streams))
@@ -286,8 +276,8 @@ fn form(
 
 /// The communicator's group, or the reason why it has none.
 fn agree(communicator: &Communicator, stream: Stream) -> Result<Result<Group, Route>, ReduceError> {
-    let parse_mode = |text: &str| serde_json::from_value(text.into()).ok();
-    let mode = setting("FIREFLY_NCCL", Mode::Auto, "auto, ffreduce, nccl or verify", parse_mode)?;
+    firefly_reduce::log::install();
+    let mode = Mode::from_env()?;
     let parse_size = |text: &str| ByteSize::parse_or_bytes(text).ok().map(|size| size.0);
     let forced_min_bytes =
         setting("FIREFLY_NCCL_MIN_BYTES", DEFAULT_FORCED_MIN_BYTES, "a size such as 4MiB", parse_size)?;
@@ -327,6 +317,7 @@ fn agree(communicator: &Communicator, stream: Stream) -> Result<Result<Group, Ro
     if let Some((rank, (_, error))) =
         errors.filter_map(|(rank, error)| Some((rank, error?))).min_by_key(|(_, error)| error.0)
     {
+        drop_in_background(formed);
         return fall_back(Route::Unavailable, &format!("ffreduce cannot start on rank {rank}: {error}"));
     }
     let (members, streams) = formed?;

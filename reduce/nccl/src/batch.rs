@@ -4,7 +4,8 @@
 //! call's route, because ranks need not batch alike.
 
 use crate::communicator::{Communicator, Group};
-use crate::nccl::{Comm, NcclResult, SUCCESS, is_success, real};
+use crate::nccl::{Comm, NcclResult, SUCCESS, is_nested, is_success, real};
+use crate::offer::{self, Offer};
 use crate::policy::{Call, Route};
 use crate::verify::Verification;
 use crate::{agreement, report};
@@ -21,6 +22,8 @@ struct Batch {
     forwarded: Vec<(Arc<Communicator>, Stream)>,
     /// Communicators whose first collective is in this batch.
     new: Vec<(Arc<Communicator>, Stream)>,
+    /// Communicators that NCCL stores only when the batch ends.
+    created: Vec<(*const Comm, Offer)>,
 }
 
 thread_local! {
@@ -51,8 +54,29 @@ fn batched(call: impl FnOnce() -> NcclResult, add: impl FnOnce(&mut Batch)) -> N
     if result == SUCCESS { ended } else { result }
 }
 
-/// Gives a call to NCCL, in order with the communicator's routed calls.
-pub(crate) fn forward(comm: Comm, stream: Stream, call: impl FnOnce() -> NcclResult) -> NcclResult {
+/// Gives an offer to the communicator that a call with this result has created. Returns the result.
+///
+/// # Safety
+/// `comm` is that call's output.
+pub(crate) unsafe fn created(result: NcclResult, comm: *const Comm, offer: Offer) -> NcclResult {
+    // SAFETY: the caller's promise.
+    if is_success(result) && !unsafe { offer::assign(comm, offer) } && DEPTH.get() > 0 {
+        let _ = BATCH.try_with(|batch| batch.borrow_mut().created.push((comm, offer)));
+    }
+    result
+}
+
+/// Counts a call and gives it to NCCL, in order with the communicator's routed calls.
+pub(crate) fn forward(
+    (route, bytes): (Route, u64),
+    comm: Comm,
+    stream: Stream,
+    call: impl FnOnce() -> NcclResult,
+) -> NcclResult {
+    if is_nested() {
+        return call();
+    }
+    report::count(route, bytes);
     let Some(communicator) = Communicator::find(comm) else { return call() };
     match (communicator.failure(), communicator.group()) {
         (Some(code), _) => code,
@@ -66,7 +90,8 @@ pub(crate) fn forward(comm: Comm, stream: Stream, call: impl FnOnce() -> NcclRes
 
 /// Gives a collective to ffreduce or to NCCL.
 pub(crate) fn collective(call: Call) -> NcclResult {
-    let Some(communicator) = Communicator::find_or_add(call.comm) else { return call.forward() };
+    let found = if is_nested() { None } else { Communicator::find_or_add(call.comm) };
+    let Some(communicator) = found else { return call.forward() };
     if let Some(code) = communicator.failure() {
         return code;
     }
@@ -78,14 +103,14 @@ pub(crate) fn collective(call: Call) -> NcclResult {
             route => route,
         },
     };
-    if route == Route::Ffreduce {
-        return batched(|| SUCCESS, |batch| batch.routed.push((communicator, call)));
-    }
-    report::count(route, call.bytes(communicator.size));
+    let bytes = call.bytes(communicator.size);
     match route {
-        Route::FirstCall => batched(|| call.forward(), |batch| batch.new.push((communicator, call.stream))),
-        _ if communicator.group().is_none() => call.forward(),
-        _ => forward(call.comm, call.stream, || call.forward()),
+        Route::Ffreduce => batched(|| SUCCESS, |batch| batch.routed.push((communicator, call))),
+        Route::FirstCall => {
+            report::count(route, bytes);
+            batched(|| call.forward(), |batch| batch.new.push((communicator, call.stream)))
+        }
+        _ => forward((route, bytes), call.comm, call.stream, || call.forward()),
     }
 }
 
@@ -97,16 +122,16 @@ pub(crate) fn end_simulated() {
 }
 
 pub(crate) fn end() -> NcclResult {
-    let Batch { routed, mut forwarded, new } = leave();
+    let Batch { routed, mut forwarded, new, created } = leave();
     let mut failure = None;
     let mut attempt = |communicator: &Arc<Communicator>,
                        step: &mut dyn FnMut(&Group) -> Result<(), ReduceError>| {
         let Some(group) = communicator.group() else { return };
         if let Err(error) = step(group) {
             failure.get_or_insert(communicator.fail(&error));
-            // The other ranks must not wait for this one. Earlier collectives fail with it.
-            if !matches!(error, ReduceError::PeerDied { .. } | ReduceError::Aborted { .. }) {
-                group.streams.abort(&error.to_string());
+            // The other ranks must not wait for this one. Earlier collectives fail too, and keep their streams blocked.
+            if let Some(members) = group.members() {
+                members.abort(&error.to_string());
             }
         }
     };
@@ -135,11 +160,15 @@ pub(crate) fn end() -> NcclResult {
     if !is_success(result) {
         return result;
     }
+    for (comm, offer) in created {
+        // SAFETY: NCCL's caller keeps this output valid until the batch has ended.
+        unsafe { offer::assign(comm, offer) };
+    }
     for (communicator, stream) in &forwarded {
         attempt(communicator, &mut |group| group.streams.continue_after(*stream));
     }
     for (communicator, verification) in &verifications {
         attempt(communicator, &mut |group| verification.compare(communicator, group));
     }
-    failure.or_else(|| agreement::agree_all(&new).err()).unwrap_or(result)
+    failure.or_else(|| agreement::agree_all(&new, result).err()).unwrap_or(result)
 }

@@ -1,5 +1,6 @@
 //! The library's state for each of NCCL's communicators.
 
+use crate::log::log;
 use crate::nccl::{Comm, INVALID_USAGE, NcclResult, REMOTE_ERROR, SYSTEM_ERROR};
 use crate::policy::{Call, Route, Thresholds};
 use crate::report;
@@ -12,9 +13,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-/// NCCL's streams stay blocked after a failure until the program aborts, so that it cannot use invalid outputs. A
-/// program that has not polled for the error within this time never will, and gets its streams back.
-const POLLING_PERIOD: Duration = Duration::from_secs(5);
+/// After a failure, streams stay blocked until the program aborts the communicator, so that it cannot use invalid
+/// outputs. A program that never polls for errors would hang, so its process ends after this time.
+const UNPOLLED_FAILURE_TIMEOUT: Duration = Duration::from_secs(5);
 /// At exit, collectives in flight get this long.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -31,6 +32,12 @@ pub(crate) struct Group {
     pub(crate) verifications: AtomicU32,
 }
 
+impl Group {
+    pub(crate) fn members(&self) -> Option<Arc<firefly_reduce::Communicator>> {
+        lock(&self.members).clone()
+    }
+}
+
 pub(crate) struct Communicator {
     pub(crate) comm: Comm,
     pub(crate) rank: u32,
@@ -39,8 +46,14 @@ pub(crate) struct Communicator {
     /// Set once the ranks have agreed. An error is the reason why NCCL gets all calls.
     pub(crate) group: OnceLock<Result<Group, Route>>,
     failure: OnceLock<NcclResult>,
-    failure_polled: AtomicBool,
+    /// Whether the program has ever asked for errors.
+    polled: AtomicBool,
     closed: AtomicBool,
+}
+
+/// Unregistering memory waits for the device, whose kernels may in turn wait for the calling thread.
+pub(crate) fn drop_in_background(value: impl Send + 'static) {
+    let _ = std::thread::Builder::new().name("ffnccl".into()).spawn(move || drop(value));
 }
 
 impl Communicator {
@@ -52,10 +65,22 @@ impl Communicator {
     pub(crate) fn find_or_add(comm: Comm) -> Option<Arc<Self>> {
         Self::find(comm).or_else(|| {
             let (rank, size, device) = comm.describe()?;
-            let (group, failure, failure_polled, closed) = Default::default();
-            let new = Arc::new(Self { comm, rank, size, device, group, failure, failure_polled, closed });
+            let (group, failure, polled, closed) = Default::default();
+            let new = Arc::new(Self { comm, rank, size, device, group, failure, polled, closed });
             Some(lock(&ALL).entry(comm).or_insert(new).clone())
         })
+    }
+
+    /// Fixes the routes of all later calls.
+    pub(crate) fn decide(&self, group: Result<Group, Route>) {
+        firefly_reduce::log::info(|| {
+            let routes = match &group {
+                Ok(group) => group.thresholds.to_string(),
+                Err(route) => format!("all calls on {}", Route::NAMES[*route as usize]),
+            };
+            format!("rank {} of {} in NCCL communicator {:#x}: {routes}", self.rank, self.size, self.comm.0)
+        });
+        let _ = self.group.set(group);
     }
 
     pub(crate) fn group(&self) -> Option<&Group> {
@@ -72,19 +97,27 @@ impl Communicator {
 
     /// The failure, for a caller that will abort the communicator after it.
     pub(crate) fn poll_failure(&self) -> Option<NcclResult> {
-        self.failure().inspect(|_| self.failure_polled.store(true, Ordering::Release))
+        self.polled.store(true, Ordering::Release);
+        self.failure()
+    }
+
+    /// Whether streams wait for a routed call.
+    fn blocks_streams(&self) -> bool {
+        !self.is_closed() && self.group().is_some_and(|group| group.streams.has_pending())
     }
 
     /// Records the communicator's first failure. Returns its code.
     pub(crate) fn fail(self: &Arc<Self>, error: &ReduceError) -> NcclResult {
         *self.failure.get_or_init(|| {
             report::record_failure(&error.to_string());
-            let (this, reason) = (self.clone(), error.to_string());
+            let this = self.clone();
             // Without this thread, the streams stay blocked until the program aborts.
             let _ = std::thread::Builder::new().name("ffnccl".into()).spawn(move || {
-                std::thread::sleep(POLLING_PERIOD);
-                if let Some(group) = this.group().filter(|_| !this.failure_polled.load(Ordering::Acquire)) {
-                    group.streams.abort(&reason);
+                std::thread::sleep(UNPOLLED_FAILURE_TIMEOUT);
+                if this.blocks_streams() && !this.polled.load(Ordering::Acquire) {
+                    log("exiting with 1: a collective has failed, and the program does not call ncclCommGetAsyncError");
+                    // SAFETY: it has no conditions. Exit handlers could wait for the blocked streams.
+                    unsafe { libc::_exit(1) };
                 }
             });
             match error {
@@ -111,15 +144,17 @@ impl Communicator {
             }
         });
         // SAFETY: NCCL's caller keeps the memory valid until its stream has passed the call.
-        let handle = unsafe { group.streams.enqueue(&request, call.stream, None, Some(completion)) }?;
+        let handle =
+            unsafe { group.streams.enqueue(&request, call.stream, Default::default(), Some(completion)) }?;
         handle.outcome().unwrap_or(Ok(()))
     }
 
-    /// Waits for the collectives in flight.
-    pub(crate) fn finish(&self, timeout: Option<Duration>) {
-        if let Some(members) = self.group().and_then(|group| lock(&group.members).clone()) {
-            members.finish(timeout);
+    /// Waits for the routed calls. Returns the error of one that has failed, whose streams then stay blocked.
+    pub(crate) fn flush(&self) -> Option<NcclResult> {
+        while self.blocks_streams() && self.failure().is_none() {
+            std::thread::sleep(Duration::from_millis(1));
         }
+        self.failure().filter(|_| self.blocks_streams())
     }
 
     /// Fails the collectives in flight, releases their streams, and forgets the communicator.
@@ -128,8 +163,7 @@ impl Communicator {
         this.closed.store(true, Ordering::Release);
         if this.group().is_some() {
             this.leave("its NCCL communicator was aborted");
-            // Unregistering memory waits for the device, whose kernels may hang until NCCL has aborted them.
-            let _ = std::thread::Builder::new().name("ffnccl".into()).spawn(move || drop(this));
+            drop_in_background(this);
         }
     }
 
@@ -147,7 +181,9 @@ impl Communicator {
     pub(crate) fn leave_all() {
         let all: Vec<Arc<Self>> = lock(&ALL).values().cloned().collect();
         for this in all {
-            this.finish(Some(EXIT_TIMEOUT));
+            if let Some(members) = this.group().and_then(Group::members) {
+                members.finish(Some(EXIT_TIMEOUT));
+            }
             this.leave("its process exited");
         }
     }

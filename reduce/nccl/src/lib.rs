@@ -9,6 +9,7 @@ mod batch;
 mod communicator;
 mod log;
 mod nccl;
+mod offer;
 mod policy;
 mod report;
 mod verify;
@@ -16,6 +17,7 @@ mod verify;
 use communicator::Communicator;
 use firefly_reduce::stream::Stream;
 use nccl::{Comm, Input, NcclResult, Output, SUCCESS, real};
+use offer::UniqueId;
 use policy::{Call, Kind, Route};
 use std::ffi::{c_char, c_int, c_void};
 
@@ -34,8 +36,7 @@ macro_rules! forwarded {
     (@one $name:ident ($($argument:ident: $type:ty),*) $count:ident $datatype:ident $($config:ident)?) => {
         #[unsafe(no_mangle)]
         pub unsafe extern "C" fn $name($($argument: $type,)* comm: Comm, stream: Stream $(, $config: Config)?) -> NcclResult {
-            report::count(Route::OtherOperation, policy::bytes($count, $datatype));
-            batch::forward(comm, stream, || {
+            batch::forward((Route::OtherOperation, policy::bytes($count, $datatype)), comm, stream, || {
                 real!($name($($argument: $type,)* comm: Comm, stream: Stream $(, $config: Config)?))
             })
         }
@@ -73,8 +74,7 @@ macro_rules! routed {
                 // SAFETY: the contract is the same.
                 return unsafe { $plain(input, output, count, datatype, $($op,)? comm, stream) };
             }
-            report::count(Route::Configured, policy::bytes(count, datatype));
-            batch::forward(comm, stream, || real!($configured(
+            batch::forward((Route::Configured, policy::bytes(count, datatype)), comm, stream, || real!($configured(
                 input: Input, output: Output, count: usize, datatype: c_int, $($op: c_int,)? comm: Comm, stream: Stream,
                 config: Config
             )))
@@ -86,6 +86,43 @@ routed! {
     AllReduce: ncclAllReduce | ncclAllReduceConfig(op);
     ReduceScatter: ncclReduceScatter | ncclReduceScatterConfig(op);
     AllGather: ncclAllGather | ncclAllGatherConfig();
+}
+
+/// Exports the calls that create a communicator in the argument `new`, which gets an offer from their other arguments.
+macro_rules! creating {
+    ($($name:ident($($argument:ident: $type:ty),*) $new:ident = $offer:expr;)*) => {$(
+        #[unsafe(no_mangle)]
+        pub unsafe extern "C" fn $name($($argument: $type),*) -> NcclResult {
+            let (offer, result) = ($offer, real!($name($($argument: $type),*)));
+            // SAFETY: the pointer is this call's output.
+            unsafe { batch::created(result, $new, offer) }
+        }
+    )*};
+}
+
+creating! {
+    ncclCommInitRank(new: *mut Comm, size: c_int, id: UniqueId, rank: c_int) new = id.offer();
+    ncclCommInitRankConfig(new: *mut Comm, size: c_int, id: UniqueId, rank: c_int, config: Output) new = id.offer();
+    ncclCommInitRankScalable(new: *mut Comm, size: c_int, rank: c_int, count: c_int, ids: *const UniqueId, config: Output)
+        // SAFETY: all ranks pass the same list, which has at least one ID.
+        new = unsafe { ids.as_ref() }.map_or(Err(Route::NoOffer), UniqueId::offer);
+    ncclCommSplit(comm: Comm, color: c_int, key: c_int, new: *mut Comm, config: Output) new = offer::of(comm);
+    ncclCommShrink(comm: Comm, excluded: *mut c_int, count: c_int, new: *mut Comm, config: Output, flags: c_int) new = {
+        if flags & SHRINK_ABORT != 0 {
+            Communicator::close(comm);
+        }
+        offer::of(comm)
+    };
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ncclGetUniqueId(id: *mut UniqueId) -> NcclResult {
+    let result = real!(ncclGetUniqueId(id: *mut UniqueId));
+    if result == SUCCESS && !nccl::is_nested() {
+        // SAFETY: NCCL has just written it.
+        unsafe { &mut *id }.add_offer();
+    }
+    result
 }
 
 #[unsafe(no_mangle)]
@@ -106,8 +143,9 @@ pub unsafe extern "C" fn ncclGroupSimulateEnd(info: Output) -> NcclResult {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ncclCommGetAsyncError(comm: Comm, error: *mut NcclResult) -> NcclResult {
+    let found = Communicator::find(comm).filter(|_| !nccl::is_nested());
     // SAFETY: the pointer is null or valid.
-    match (Communicator::find(comm).and_then(|found| found.poll_failure()), unsafe { error.as_mut() }) {
+    match (found.and_then(|found| found.poll_failure()), unsafe { error.as_mut() }) {
         (Some(code), Some(error)) => {
             *error = code;
             SUCCESS
@@ -122,17 +160,26 @@ pub unsafe extern "C" fn ncclGetLastError(comm: Comm) -> *const c_char {
 }
 
 #[unsafe(no_mangle)]
+pub unsafe extern "C" fn ncclCommFinalize(comm: Comm) -> NcclResult {
+    Communicator::find(comm)
+        .and_then(|found| found.flush())
+        .unwrap_or_else(|| real!(ncclCommFinalize(comm: Comm)))
+}
+
+#[unsafe(no_mangle)]
 pub unsafe extern "C" fn ncclCommDestroy(comm: Comm) -> NcclResult {
-    if let Some(communicator) = Communicator::find(comm) {
-        communicator.finish(None);
+    if let Some(code) = Communicator::find(comm).and_then(|found| found.flush()) {
+        return code;
     }
     Communicator::close(comm);
+    offer::forget(comm);
     real!(ncclCommDestroy(comm: Comm))
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ncclCommAbort(comm: Comm) -> NcclResult {
     Communicator::close(comm);
+    offer::forget(comm);
     real!(ncclCommAbort(comm: Comm))
 }
 
@@ -140,30 +187,6 @@ pub unsafe extern "C" fn ncclCommAbort(comm: Comm) -> NcclResult {
 pub unsafe extern "C" fn ncclCommRevoke(comm: Comm, flags: c_int) -> NcclResult {
     Communicator::close(comm);
     real!(ncclCommRevoke(comm: Comm, flags: c_int))
-}
-
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ncclCommShrink(
-    comm: Comm,
-    excluded: *mut c_int,
-    count: c_int,
-    child: *mut Comm,
-    config: Output,
-    flags: c_int,
-) -> NcclResult {
-    if flags & SHRINK_ABORT != 0 {
-        Communicator::close(comm);
-    }
-    real!(
-        ncclCommShrink(
-            comm: Comm,
-            excluded: *mut c_int,
-            count: c_int,
-            child: *mut Comm,
-            config: Output,
-            flags: c_int,
-        )
-    )
 }
 
 /// The error of this process's first failed collective, or null. Firefly's checkpoints refuse to save after one.

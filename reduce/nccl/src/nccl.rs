@@ -1,5 +1,6 @@
 //! The real NCCL. It is never loaded from here: the program chooses which one it uses.
 
+use std::cell::Cell;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ops::RangeInclusive;
 use std::sync::OnceLock;
@@ -27,6 +28,22 @@ pub(crate) fn is_success(result: NcclResult) -> bool {
 /// The versions whose headers `python/tests/test_nccl_library.py` compares with this library.
 pub(crate) const KNOWN_VERSIONS: RangeInclusive<c_int> = 21800..=23299;
 
+thread_local! {
+    static IN_NCCL: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether NCCL itself is the caller. It calls some of its exported functions, which leads to this library.
+pub(crate) fn is_nested() -> bool {
+    IN_NCCL.get()
+}
+
+pub(crate) fn enter(call: impl FnOnce() -> NcclResult) -> NcclResult {
+    let outer = IN_NCCL.replace(true);
+    let result = call();
+    IN_NCCL.set(outer);
+    result
+}
+
 /// Calls NCCL's function of this name with these variables.
 macro_rules! real {
     ($name:ident($($argument:ident: $type:ty),* $(,)?)) => {{
@@ -34,7 +51,9 @@ macro_rules! real {
         static ADDRESS: std::sync::OnceLock<usize> = std::sync::OnceLock::new();
         match $crate::nccl::symbol(&ADDRESS, stringify!($name)) {
             // SAFETY: the signature is that of `nccl.h`, and the arguments are valid for it.
-            Some(address) => unsafe { std::mem::transmute::<usize, Function>(address)($($argument),*) },
+            Some(address) => $crate::nccl::enter(|| unsafe {
+                std::mem::transmute::<usize, Function>(address)($($argument),*)
+            }),
             None => $crate::nccl::INVALID_USAGE,
         }
     }};
@@ -54,7 +73,7 @@ fn loaded_objects() -> Vec<CString> {
 }
 
 /// The handle of a library that is loaded already, or null.
-pub(crate) fn loaded(name: &CStr) -> *mut c_void {
+fn loaded(name: &CStr) -> *mut c_void {
     // SAFETY: nothing is loaded, so no code runs.
     unsafe { libc::dlopen(name.as_ptr(), libc::RTLD_LAZY | libc::RTLD_NOLOAD) }
 }

@@ -3,7 +3,8 @@
 
 use crate::nccl::{Comm, Input, NcclResult, Output, real};
 use firefly_reduce::stream::Stream;
-use firefly_reduce::{DType, Operation, ReduceOp};
+use firefly_reduce::stream::acceptance::{self, Accepted};
+use firefly_reduce::{DType, Operation, ReduceError, ReduceOp};
 use serde::{Deserialize, Serialize};
 use std::ffi::c_int;
 
@@ -35,12 +36,55 @@ pub(crate) enum Mode {
     Verify,
 }
 
+impl Mode {
+    pub(crate) fn from_env() -> Result<Self, ReduceError> {
+        let parse = |text: &str| serde_json::from_value(text.into()).ok();
+        setting("FIREFLY_NCCL", Self::Auto, "auto, ffreduce, nccl or verify", parse)
+    }
+}
+
+/// A variable's value, or `default`.
+pub(crate) fn setting<T>(
+    name: &str,
+    default: T,
+    expected: &str,
+    parse: fn(&str) -> Option<T>,
+) -> Result<T, ReduceError> {
+    match std::env::var(name).as_deref() {
+        Err(_) | Ok("") => Ok(default),
+        Ok(text) => parse(text).ok_or_else(|| ReduceError::Invalid {
+            detail: format!("{name} must be {expected}, not {text:?}"),
+        }),
+    }
+}
+
+/// The acceptance test's results for some hardware and this process's number of work queues, if ffreduce won in any.
+pub(crate) fn measured_results(
+    applies: impl Fn(&Accepted) -> bool,
+    hardware: &str,
+) -> Result<Vec<Accepted>, (Route, String)> {
+    // With fewer queues, a stream that waits for ffreduce may hold back the kernels of other streams.
+    let queues = std::env::var("CUDA_DEVICE_MAX_CONNECTIONS").unwrap_or_else(|_| "8".into());
+    let mut results = acceptance::results().map_err(|error| (Route::NoThresholds, error.to_string()))?;
+    results.retain(|result| result.queues == queues && applies(result));
+    let measured = format!("{hardware} and CUDA_DEVICE_MAX_CONNECTIONS={queues}");
+    if results.is_empty() {
+        let cause = format!("no thresholds are stored for {measured}; run `python -m firefly.acceptance`");
+        return Err((Route::NoThresholds, cause));
+    }
+    if results.iter().all(|result| result.min_bytes() == [None; 3]) {
+        return Err((Route::Slower, format!("it was faster in the acceptance test with {measured}")));
+    }
+    Ok(results)
+}
+
 /// Where a call went, and why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Route {
     Ffreduce,
     Verified,
     BelowThreshold,
+    AboveMeasured,
     Slower,
     NoThresholds,
     Forced,
@@ -51,6 +95,8 @@ pub(crate) enum Route {
     Configured,
     OneRank,
     SeveralGpus,
+    NonBlocking,
+    NoOffer,
     UnknownVersion,
     Unavailable,
 }
@@ -61,6 +107,7 @@ impl Route {
         "ffreduce",
         "both (verified)",
         "NCCL (below the threshold)",
+        "NCCL (larger than measured)",
         "NCCL (ffreduce was slower)",
         "NCCL (no valid thresholds)",
         "NCCL (forced)",
@@ -71,6 +118,8 @@ impl Route {
         "NCCL (has a configuration)",
         "NCCL (one rank)",
         "NCCL (ranks share a process)",
+        "NCCL (non-blocking communicator)",
+        "NCCL (created in another way)",
         "NCCL (unknown version)",
         "NCCL (ffreduce cannot start)",
     ];
@@ -119,8 +168,9 @@ impl Call {
         let op = || match self.op? {
             0 => Some(ReduceOp::Sum),
             1 => Some(ReduceOp::Product),
-            2 => Some(ReduceOp::Max),
-            3 => Some(ReduceOp::Min),
+            // NCCL's minimum and maximum ignore a NaN, whereas ffreduce's return it.
+            2 if !dtype.is_float() => Some(ReduceOp::Max),
+            3 if !dtype.is_float() => Some(ReduceOp::Min),
             4 if dtype.is_float() => Some(ReduceOp::Avg),
             // The factor of a custom reduction may be in device memory.
             _ => None,
@@ -173,16 +223,36 @@ impl Call {
     }
 }
 
-/// By [`Kind`]: the size from which ffreduce takes a call.
+/// The sizes of the calls that ffreduce takes.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Thresholds(pub(crate) [Option<u64>; 3]);
+pub(crate) struct Thresholds {
+    /// By [`Kind`].
+    pub(crate) min_bytes: [Option<u64>; 3],
+    pub(crate) max_bytes: u64,
+}
+
+impl std::fmt::Display for Thresholds {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        for (name, min_bytes) in ["all-reduce", "reduce-scatter", "all-gather"].iter().zip(self.min_bytes) {
+            match min_bytes {
+                Some(bytes) => write!(f, "{name} on ffreduce from {bytes} bytes, ")?,
+                None => write!(f, "{name} on NCCL, ")?,
+            }
+        }
+        match self.max_bytes {
+            u64::MAX => f.write_str("without an upper limit"),
+            bytes => write!(f, "up to {bytes} bytes"),
+        }
+    }
+}
 
 impl Thresholds {
     /// The route of a call that is not captured.
     pub(crate) fn route(&self, call: &Call, ranks: u32) -> Route {
-        match self.0[call.kind as usize] {
+        match self.min_bytes[call.kind as usize] {
             None => Route::Slower,
             Some(min_bytes) if call.bytes(ranks) < min_bytes.max(1) => Route::BelowThreshold,
+            Some(_) if call.bytes(ranks) > self.max_bytes => Route::AboveMeasured,
             Some(_) if call.operation().is_none() => Route::Unsupported,
             Some(_) => Route::Ffreduce,
         }

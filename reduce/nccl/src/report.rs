@@ -1,7 +1,6 @@
 //! The process's first failure, and the counts of each route.
 
 use crate::log::log;
-use crate::nccl;
 use crate::policy::Route;
 use firefly_types::lock;
 use firefly_types::trace::{NCCL_ROUTES, Recorder};
@@ -106,7 +105,7 @@ pub(crate) fn summarize() {
     }
 }
 
-/// Shells and launchers have the library too. They may load the driver, but open no GPU.
+/// Shells and launchers have the library too, but map no GPU. The driver cannot be asked, because it has shut down.
 fn uses_gpu() -> bool {
-    !nccl::loaded(c"libcuda.so.1").is_null() && firefly_reduce::stream::cuda::has_context()
+    std::fs::read("/proc/self/maps").is_ok_and(|maps| String::from_utf8_lossy(&maps).contains("/dev/nvidia"))
 }

@@ -24,7 +24,7 @@ impl Verification {
     ) -> Result<Self, ReduceError> {
         let (_, dtype) = call.operation().expect("routed only if it has one");
         let bytes = call.counts(communicator.size).1 * dtype.size();
-        let copy = group.gpu.allocate(bytes)?;
+        let copy = group.gpu.allocate(bytes, call.stream)?;
         communicator.enqueue(group, &Call { output: copy.as_ptr().cast(), ..*call })?;
         // NCCL reports an error of this call again at the end of the batch.
         call.forward();

@@ -22,7 +22,11 @@ impl Active {
 
 impl Engine {
     /// The staging slots for device tensors, which are created on first use.
-    pub(crate) fn prepare_devices(&mut self, waker: &Arc<Waker>) -> Result<DeviceMemory, ReduceError> {
+    pub(crate) fn prepare_devices(
+        &mut self,
+        waker: &Arc<Waker>,
+        slot_bytes: usize,
+    ) -> Result<DeviceMemory, ReduceError> {
         if let Some(failure) = &self.failure {
             return Err(failure.during(&self.names.us()));
         }
@@ -37,10 +41,10 @@ impl Engine {
                 Node { place: 0, names, segments: vec![Arc::new(segment)], bells: Vec::new() }
             }
         };
-        let (memory, bytes) = node.segments[node.place].device_memory();
+        let (memory, bytes) = node.segments[node.place].device_memory(slot_bytes);
         // SAFETY: the slots keep the segment mapped until the region is gone, and read it by raw pointers only.
         let region = unsafe { self.scratch.register(memory, bytes) };
-        let slots = DeviceSlots::new(node, region, waker.clone());
+        let slots = DeviceSlots::new(node, slot_bytes, region, waker.clone());
         Ok(self.slots.insert(slots).memory())
     }
 

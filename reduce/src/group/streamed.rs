@@ -1,6 +1,6 @@
 //! Submission of stream-ordered collectives.
 
-use super::{Group, count};
+use super::{Group, SubmitOptions, count};
 use crate::device::Device;
 use crate::engine::Submission;
 use crate::op::{Callback, OpState};
@@ -19,15 +19,15 @@ impl Group {
         request: &Request<'_>,
         device: Arc<dyn Device>,
         poll: Poll,
-        timeout: Option<Duration>,
+        options: SubmitOptions,
         callback: Callback,
     ) -> Result<(Arc<OpState>, Vec<Transfer>), ReduceError> {
         self.check_process()?;
-        let plan = request.plan_on_device(&self.shape, device);
+        let plan = request.plan_on_device(&self.shape, device, options.layout);
         let mut plan = plan.map_err(|error| error.during(&self.names.us()))?;
         self.check_intact()?;
         let timeout =
-            timeout.unwrap_or_else(|| Duration::from_millis(self.timeout_ms.load(Ordering::Relaxed)));
+            options.timeout.unwrap_or_else(|| Duration::from_millis(self.timeout_ms.load(Ordering::Relaxed)));
         let mut queue = lock(&self.queue);
         let device_op = plan.device_op().expect("planned for a device");
         device_op.assign_steps(&mut queue.device_steps);

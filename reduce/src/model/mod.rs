@@ -235,9 +235,9 @@ fn simulate(
             let plan = match on_gpus {
                 None => request.plan(&shape)?,
                 Some(gpus) => {
-                    engine.prepare_devices(&waker)?;
+                    engine.prepare_devices(&waker, crate::shm::segment::DEVICE_SLOT_BYTES)?;
                     *lock(&shape.device_sums) = gpus.sums;
-                    request.plan_on_device(&shape, gpu.clone())?
+                    request.plan_on_device(&shape, gpu.clone(), 0)?
                 }
             };
             let op = Arc::new(OpState::new(1, None));

@@ -35,6 +35,8 @@ use std::sync::atomic::Ordering;
 
 /// Smaller pieces cost more to schedule than to copy.
 const MIN_PIECE_BYTES: usize = 256 << 10;
+/// A large tensor is cut into this many pieces if the slots allow it, so that several collectives fit in a device's queue.
+const TARGET_PIECES: usize = 128;
 /// A leader reduces this much at a time. All other leaders wait for its announcements meanwhile.
 const REDUCTION_STEP_BYTES: usize = 64 << 10;
 
@@ -80,13 +82,14 @@ pub(crate) struct DeviceOp {
 }
 
 impl DeviceOp {
-    pub(crate) fn new(task: Task, device: Arc<dyn Device>, sums: DeviceSums) -> Self {
+    pub(crate) fn new(task: Task, device: Arc<dyn Device>, sums: DeviceSums, slot_bytes: usize) -> Self {
         let size = task.dtype.size();
         let max_ranks = task.placement.nodes().iter().map(Vec::len).max().unwrap_or(1);
         // Use enough pieces that every rank of a node leads some.
         let bytes = task.count * size / (2 * max_ranks);
         let stride = bytes.clamp(MIN_PIECE_BYTES, DEVICE_SLOT_BYTES) / size;
-        let stride = stride.next_multiple_of(64).min(DEVICE_SLOT_BYTES / size);
+        let whole = task.count * if task.way.in_blocks() { task.placement.ranks() } else { 1 };
+        let stride = stride.max(whole.div_ceil(TARGET_PIECES)).next_multiple_of(64).min(slot_bytes / size);
         Self {
             pieces: task.pieces(stride),
             rounds: sums == DeviceSums::RoundedPerNode

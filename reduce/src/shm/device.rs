@@ -39,6 +39,7 @@ pub(crate) struct DeviceSlots {
     /// The RDMA registration of this rank's slots. It is dropped before the segments.
     _region: Option<Region>,
     segments: Vec<Arc<Segment>>,
+    slot_bytes: usize,
     bells: Vec<Arc<Doorbell>>,
     /// The total steps of all operations started here.
     begun: u64,
@@ -56,7 +57,7 @@ pub(crate) struct DeviceSlots {
 
 impl DeviceSlots {
     /// `region` is the registration of this rank's slots.
-    pub(crate) fn new(node: Node, region: Option<Region>, waker: Arc<Waker>) -> Self {
+    pub(crate) fn new(node: Node, slot_bytes: usize, region: Option<Region>, waker: Arc<Waker>) -> Self {
         let Node { place, names, segments, bells } = node;
         Self {
             place,
@@ -64,6 +65,7 @@ impl DeviceSlots {
             names,
             _region: region,
             segments,
+            slot_bytes,
             bells,
             begun: 0,
             history: 0,
@@ -74,7 +76,11 @@ impl DeviceSlots {
     }
 
     pub(crate) fn memory(&self) -> DeviceMemory {
-        DeviceMemory { ranks: self.names.clone(), segments: self.segments.clone() }
+        DeviceMemory {
+            ranks: self.names.clone(),
+            segments: self.segments.clone(),
+            slot_bytes: self.slot_bytes,
+        }
     }
 
     /// Starts an operation with `steps` steps. Returns the digest that all of its ranks must agree on.
@@ -107,7 +113,7 @@ impl DeviceSlots {
 
     /// The slot's bytes.
     pub(crate) fn bytes(&self, place: usize, step: u64) -> *mut u8 {
-        self.segments[place].device_slot(step)
+        self.segments[place].device_slot(step, self.slot_bytes)
     }
 
     pub(crate) fn ticket(&self, place: usize, step: u64, up: bool) -> Ticket {

@@ -3,7 +3,7 @@
 //! Every rank of a node pins all ranks' slots, which allocates their pages. Without a policy, they would all be on the
 //! NUMA node of the rank that pins them first.
 
-use super::segment::Segment;
+use super::segment::{STREAM_SLOT_BYTES, Segment};
 use libc::c_ulong;
 
 const MAX_NODES: usize = 1024;
@@ -16,7 +16,7 @@ pub(crate) fn place_device_slots(segment: &Segment, pci_address: Option<&str>) {
     let mut mask: NodeMask = [0; _];
     let Some(word) = mask.get_mut((node / c_ulong::BITS) as usize) else { return };
     *word = 1 << (node % c_ulong::BITS);
-    let (start, bytes) = segment.device_memory();
+    let (start, bytes) = segment.device_memory(STREAM_SLOT_BYTES);
     // SAFETY: the range is mapped. The kernel reads `MAX_NODES` bits, one less than the argument.
     unsafe {
         libc::syscall(libc::SYS_mbind, start, bytes, libc::MPOL_PREFERRED, mask.as_ptr(), MAX_NODES + 1, 0)
@@ -62,10 +62,13 @@ mod tests {
     fn the_owners_policy_applies_to_a_peers_mapping() {
         let (own, fd) = Segment::create(0, 7, 2).unwrap();
         let peers = Segment::open(fd.as_fd(), 0, 7, 2).unwrap();
-        let Some(before) = policy(peers.device_slot(15)) else {
+        let Some(before) = policy(peers.device_slot(15, STREAM_SLOT_BYTES)) else {
             return eprintln!("skipped: this kernel has no NUMA support");
         };
         place_device_slots(&own, Some("no such device"));
-        assert_eq!((before, policy(peers.device_slot(15))), (libc::MPOL_DEFAULT, Some(libc::MPOL_PREFERRED)));
+        assert_eq!(
+            (before, policy(peers.device_slot(15, STREAM_SLOT_BYTES))),
+            (libc::MPOL_DEFAULT, Some(libc::MPOL_PREFERRED))
+        );
     }
 }

@@ -42,6 +42,9 @@ pub(crate) const ROOT_SLOT_BYTES: usize = 1 << 20;
 pub(crate) const DEVICE_SLOTS: usize = 32;
 /// Large enough that a copy costs much more than to order it.
 pub(crate) const DEVICE_SLOT_BYTES: usize = 512 << 10;
+/// The same in groups with stream-ordered collectives. Each piece takes an entry of the device's queue, which has about
+/// a thousand, and a collective of 2 GiB must fit.
+pub(crate) const STREAM_SLOT_BYTES: usize = 4 << 20;
 
 const PAGE: usize = 4096;
 /// Control page, the page of issued operations and that of the device slots.
@@ -232,7 +235,7 @@ unsafe impl Sync for Segment {}
 
 /// Bytes of a segment in a node of `local_size` ranks.
 fn segment_bytes(local_size: usize) -> usize {
-    device_offset(local_size) + DEVICE_SLOTS * DEVICE_SLOT_BYTES
+    device_offset(local_size) + DEVICE_SLOTS * STREAM_SLOT_BYTES
 }
 
 /// Where the device slots begin.
@@ -387,16 +390,17 @@ impl Segment {
         unsafe { self.base.add(2 * PAGE).cast::<DeviceControl>().as_ref() }
     }
 
-    /// Memory for a step of an operation on devices, [`DEVICE_SLOT_BYTES`] long.
-    pub(crate) fn device_slot(&self, step: u64) -> *mut u8 {
-        let at = device_offset(self.local_size) + step as usize % DEVICE_SLOTS * DEVICE_SLOT_BYTES;
+    /// Memory for a step of an operation on devices, in a group whose slots have `slot_bytes`.
+    pub(crate) fn device_slot(&self, step: u64, slot_bytes: usize) -> *mut u8 {
+        assert!(slot_bytes <= STREAM_SLOT_BYTES);
+        let at = device_offset(self.local_size) + step as usize % DEVICE_SLOTS * slot_bytes;
         // SAFETY: inside the mapping.
         unsafe { self.base.as_ptr().add(at) }
     }
 
     /// The memory of all device slots.
-    pub(crate) fn device_memory(&self) -> (*mut u8, usize) {
-        (self.device_slot(0), DEVICE_SLOTS * DEVICE_SLOT_BYTES)
+    pub(crate) fn device_memory(&self, slot_bytes: usize) -> (*mut u8, usize) {
+        (self.device_slot(0, slot_bytes), DEVICE_SLOTS * slot_bytes)
     }
 
     /// Leaves word for the peers that this rank's group is broken.

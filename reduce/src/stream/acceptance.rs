@@ -17,6 +17,18 @@ pub struct Accepted {
     pub ranks_per_node: u64,
     /// Whether the test ran on several nodes.
     pub multi_node: bool,
+    /// The number of nodes. Results of 0.5.0 lack this field and the next three.
+    #[serde(default)]
+    pub nodes: u64,
+    /// The transports between the ranks, as [`crate::Communicator::transports`] names them.
+    #[serde(default)]
+    pub transport: String,
+    /// The value of `CUDA_DEVICE_MAX_CONNECTIONS`, or its default.
+    #[serde(default)]
+    pub queues: String,
+    /// The largest size that was measured.
+    #[serde(default)]
+    pub max_bytes: u64,
     all_reduce: Option<u64>,
     reduce_scatter: Option<u64>,
     all_gather: Option<u64>,

@@ -41,12 +41,11 @@ driver_api! {
     cuDeviceGetName(*mut c_char, c_int, c_int);
     cuDeviceGetPCIBusId(*mut c_char, c_int, c_int);
     cuDevicePrimaryCtxRetain(*mut Object, c_int);
-    cuDevicePrimaryCtxGetState(c_int, *mut c_uint, *mut c_int);
     cuCtxPushCurrent_v2(Object);
     cuCtxPopCurrent_v2(*mut Object);
     cuThreadExchangeStreamCaptureMode(*mut c_int);
-    cuMemAlloc_v2(*mut Object, usize);
-    cuMemFree_v2(Object);
+    cuMemAllocAsync(*mut Object, usize, Stream);
+    cuMemFreeAsync(Object, Stream);
     cuMemHostRegister_v2(*mut c_void, usize, c_uint);
     cuMemHostGetDevicePointer_v2(*mut Object, *mut c_void, c_uint);
     cuMemHostUnregister(*mut c_void);
@@ -86,21 +85,6 @@ impl Api {
         };
         Err(ReduceError::system(name, format!("{} (CUDA error {result})", text.to_string_lossy())))
     }
-}
-
-/// Whether this process has a context on any GPU. It does not initialise the driver.
-pub fn has_context() -> bool {
-    let Ok(api) = API.as_ref() else { return false };
-    let is_active = |ordinal| {
-        let (mut device, mut flags, mut active) = (0, 0, 0);
-        // SAFETY: the outputs are valid.
-        unsafe {
-            call!(api, cuDeviceGet(&raw mut device, ordinal)).ok()?;
-            call!(api, cuDevicePrimaryCtxGetState(device, &raw mut flags, &raw mut active)).ok()?;
-        }
-        Some(active != 0)
-    };
-    (0..).map_while(is_active).any(|active| active)
 }
 
 /// A GPU, with the primary context that the CUDA runtime also uses.
@@ -174,12 +158,12 @@ impl Gpu {
         })
     }
 
-    /// Allocates device memory.
-    pub fn allocate(&self, bytes: usize) -> Result<Allocation, ReduceError> {
+    /// Allocates device memory for work on `stream`. Plain `cuMemFree` would wait for all streams of the device.
+    pub fn allocate(&self, bytes: usize, stream: Stream) -> Result<Allocation, ReduceError> {
         let mut address = 0;
         // SAFETY: the output is valid.
-        self.enter(|api| unsafe { call!(api, cuMemAlloc_v2(&raw mut address, bytes)) })?;
-        Ok(Allocation { gpu: *self, address })
+        self.enter(|api| unsafe { call!(api, cuMemAllocAsync(&raw mut address, bytes, stream)) })?;
+        Ok(Allocation { gpu: *self, address, stream })
     }
 
     /// Copies between any two kinds of memory, and waits for the stream.
@@ -224,10 +208,11 @@ impl Gpu {
     }
 }
 
-/// Device memory.
+/// Device memory. Dropping it frees it behind the work on its stream.
 pub struct Allocation {
     gpu: Gpu,
     address: Object,
+    stream: Stream,
 }
 
 impl Allocation {
@@ -240,7 +225,7 @@ impl Allocation {
 impl Drop for Allocation {
     fn drop(&mut self) {
         // SAFETY: allocated by the driver, and freed once.
-        let _ = self.gpu.enter(|api| unsafe { call!(api, cuMemFree_v2(self.address)) });
+        let _ = self.gpu.enter(|api| unsafe { call!(api, cuMemFreeAsync(self.address, self.stream)) });
     }
 }
 

@@ -11,15 +11,15 @@ mod signals;
 
 use crate::device::DeviceMemory;
 use crate::group::Group;
+use crate::shm::segment::STREAM_SLOT_BYTES;
 pub use crate::transfer::Flag;
-use crate::{Callback, Communicator, Handle, ReduceError, Request};
+use crate::{Callback, Communicator, Handle, ReduceError, Request, SubmitOptions};
 use firefly_types::lock;
 use program::{CALLER_EVENT, Counters};
 pub use program::{Command, EVENTS, Lane};
 use signals::Signals;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
 
 /// A stream of the caller, such as a `cudaStream_t`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,9 +57,9 @@ pub struct Streams {
 }
 
 impl Streams {
-    /// Registers a group's staging memory with a device. Call it at most once for each group.
+    /// Registers a group's staging memory with a device. All ranks call it once, before any device collective.
     pub fn new(communicator: &Communicator, mut driver: Box<dyn Driver>) -> Result<Self, ReduceError> {
-        let memory = communicator.device_memory()?;
+        let memory = communicator.group().device_memory(STREAM_SLOT_BYTES)?;
         let signals = Arc::new(Signals::new(memory.segment_of(communicator.rank()).clone()));
         if let Err(error) = driver.register(signals.addresses(), &memory) {
             drop(driver);
@@ -77,7 +77,7 @@ impl Streams {
     /// device's queue is full.
     ///
     /// If the collective fails, its error is recorded and `callback` runs. Only then do the streams continue, with
-    /// invalid outputs.
+    /// invalid outputs, unless [`Streams::hold_after_failure`] was called.
     ///
     /// # Safety
     /// The request's memory stays valid until `stream` has passed the collective.
@@ -85,7 +85,7 @@ impl Streams {
         &self,
         request: &Request<'_>,
         stream: Stream,
-        timeout: Option<Duration>,
+        options: SubmitOptions,
         callback: Option<Callback>,
     ) -> Result<Handle, ReduceError> {
         let outcomes = self.outcomes.clone();
@@ -108,7 +108,7 @@ impl Streams {
             request,
             signals.clone(),
             Box::new(move || polled.poll()),
-            timeout,
+            options,
             completion,
         );
         let (op, transfers) = submitted.inspect_err(|_| signals.rejected())?;
@@ -117,7 +117,7 @@ impl Streams {
         let enqueued = enqueuer.driver.enqueue(stream, &commands);
         drop(enqueuer);
         if let Err(error) = enqueued {
-            self.abort(&error.to_string());
+            self.group.abort(&error.to_string());
         }
         Ok(Handle::new(self.group.clone(), op))
     }

@@ -2,6 +2,7 @@
 
 use super::{Event, InFlight, PendingSend, PostedRecv, Wire, control};
 use crate::ReduceError;
+use crate::dtype::DType;
 use crate::header::{Header, MessageKind};
 use crate::wire::EAGER_BYTES;
 
@@ -15,6 +16,14 @@ pub(super) struct PostedP2p {
     pub(super) tag: u32,
     pub(super) ptr: *mut u8,
     pub(super) len: usize,
+    dtype: DType,
+}
+
+impl PostedP2p {
+    /// Whether a message of this size and type fits. Raw bytes may stand for any type.
+    pub(super) fn accepts(&self, len: usize, dtype: u8) -> bool {
+        self.len == len && (self.dtype == DType::U8 || [DType::U8 as u8, self.dtype as u8].contains(&dtype))
+    }
 }
 
 /// A message that no receive has matched yet.
@@ -23,21 +32,31 @@ pub(super) struct UnexpectedP2p {
     pub(super) tag: u32,
     pub(super) send_id: u64,
     pub(super) len: usize,
+    pub(super) dtype: u8,
     /// The bytes of an eager message; `None`: an offer.
     pub(super) data: Option<Vec<u8>>,
 }
 
 impl Wire {
     /// Starts a point-to-point send.
-    pub(crate) fn send_p2p(&mut self, id: u64, peer: u32, tag: u32, ptr: *const u8, len: usize) {
+    pub(crate) fn send_p2p(
+        &mut self,
+        id: u64,
+        peer: u32,
+        tag: u32,
+        ptr: *const u8,
+        len: usize,
+        dtype: DType,
+    ) {
         let send_id = self.next_send_id;
         self.next_send_id += 1;
         if peer == self.rank {
-            return self.keep_own(id, send_id, tag, ptr, len);
+            return self.keep_own(id, send_id, tag, ptr, len, dtype);
         }
         let eager = len <= EAGER_BYTES && self.peer(peer).eager_unmatched < EAGER_CREDIT;
         let kind = if eager { MessageKind::EagerP2p } else { MessageKind::Offer };
-        let header = Header { len: len as u64, ..control(kind, self.group, send_id, tag) };
+        let mut header = Header { len: len as u64, ..control(kind, self.group, send_id, tag) };
+        header.descriptor.dtype = dtype as u8;
         if eager {
             self.peer(peer).eager_unmatched += 1;
             self.post(peer, &header, ptr, len, InFlight::P2pSent { id });
@@ -49,13 +68,14 @@ impl Wire {
     }
 
     /// A message of this rank to itself: complete at once, as its bytes wait here for the receive.
-    fn keep_own(&mut self, id: u64, send_id: u64, tag: u32, ptr: *const u8, len: usize) {
+    fn keep_own(&mut self, id: u64, send_id: u64, tag: u32, ptr: *const u8, len: usize, dtype: DType) {
         let mut data = vec![0; len];
         if len > 0 {
             // SAFETY: ptr has len bytes by the operation's promise.
             unsafe { std::ptr::copy_nonoverlapping(ptr, data.as_mut_ptr(), len) };
         }
-        let message = UnexpectedP2p { peer: self.rank, tag, send_id, len, data: Some(data) };
+        let message =
+            UnexpectedP2p { peer: self.rank, tag, send_id, len, dtype: dtype as u8, data: Some(data) };
         self.events.push(Event::P2pSent { id });
         match self.find_posted(self.rank, tag) {
             Some(posted) => self.match_p2p(posted, message),
@@ -64,12 +84,20 @@ impl Wire {
     }
 
     /// Posts memory for a point-to-point message from `peer`, or from anyone.
-    pub(crate) fn recv_p2p(&mut self, id: u64, peer: Option<u32>, tag: u32, ptr: *mut u8, len: usize) {
+    pub(crate) fn recv_p2p(
+        &mut self,
+        id: u64,
+        peer: Option<u32>,
+        tag: u32,
+        ptr: *mut u8,
+        len: usize,
+        dtype: DType,
+    ) {
         let found = self
             .unexpected_p2p
             .iter()
             .position(|m| m.tag == tag && peer.is_none_or(|wanted| wanted == m.peer));
-        let posted = PostedP2p { id, peer, tag, ptr, len };
+        let posted = PostedP2p { id, peer, tag, ptr, len, dtype };
         match found.and_then(|i| self.unexpected_p2p.remove(i)) {
             Some(message) => self.match_p2p(posted, message),
             None => self.posted_p2p.push_back(posted),
@@ -84,11 +112,14 @@ impl Wire {
     }
 
     pub(super) fn match_p2p(&mut self, posted: PostedP2p, message: UnexpectedP2p) {
-        if posted.len != message.len {
+        if !posted.accepts(message.len, message.dtype) {
+            let sent =
+                DType::from_code(message.dtype.into()).map_or("an unknown type".into(), |it| it.to_string());
             self.notice.get_or_insert(ReduceError::Mismatch {
                 detail: format!(
-                    "rank {} receives {} bytes with tag {} from rank {}, which sent {}",
-                    self.rank, posted.len, posted.tag, message.peer, message.len
+                    "rank {} receives {} bytes with tag {} from rank {}, which sent {} bytes of {sent}; the receive \
+                     is for {}, and must have the size and type of the send",
+                    self.rank, posted.len, posted.tag, message.peer, message.len, posted.dtype
                 ),
             });
             return;

@@ -107,7 +107,7 @@ impl Member {
         let output = [RawBuf { ptr: output.as_mut_ptr().cast(), count: output.len() }];
         let request = Request { operation, dtype, input: &input, output: &output };
         // SAFETY: the tests keep their tensors until they have synchronized.
-        unsafe { self.streams.enqueue(&request, Stream(0), None, None) }.map(drop)
+        unsafe { self.streams.enqueue(&request, Stream(0), Default::default(), None) }.map(drop)
     }
 }
 

@@ -8,7 +8,7 @@ use super::*;
 use crate::device::{Device, DeviceCopy};
 use crate::placement::Placement;
 use crate::request::Shape;
-use crate::shm::segment::DEVICE_SLOT_BYTES;
+use crate::shm::segment::{DEVICE_SLOT_BYTES, STREAM_SLOT_BYTES};
 use crate::{DType, Operation, Options, RawBuf, ReduceOp, Request};
 use std::sync::Arc;
 
@@ -31,17 +31,22 @@ struct Call {
 }
 
 fn transfers(call: Call, operation: Operation, rank: usize, steps: &mut u64) -> Vec<Transfer> {
-    let size = GROUPS[call.group].len();
+    let shape =
+        Shape::new(rank as u32, Placement::new(&vec![0; GROUPS[call.group].len()]), Options::default());
+    transfers_in(&shape, operation, call.slots * DEVICE_SLOT_BYTES, steps)
+}
+
+fn transfers_in(shape: &Shape, operation: Operation, bytes: usize, steps: &mut u64) -> Vec<Transfer> {
+    let size = shape.size as usize;
     let buffer = |count| [RawBuf { ptr: std::ptr::dangling_mut(), count }];
-    let block = call.slots * DEVICE_SLOT_BYTES / size;
+    let block = bytes / size;
     let (input, output) = match operation {
         Operation::AllGather => (buffer(block), buffer(block * size)),
         Operation::ReduceScatter(_) => (buffer(block * size), buffer(block)),
         _ => (buffer(block * size), buffer(block * size)),
     };
-    let shape = Shape::new(rank as u32, Placement::new(&vec![0; size]), Options::default());
     let request = Request { operation, dtype: DType::U8, input: &input, output: &output };
-    let mut plan = request.plan_on_device(&shape, Arc::new(NoDevice)).unwrap();
+    let mut plan = request.plan_on_device(shape, Arc::new(NoDevice), 0).unwrap();
     let op = plan.device_op().unwrap();
     op.assign_steps(steps);
     op.stream(Box::new(|| false))
@@ -200,4 +205,38 @@ fn events_order_every_pair_of_copies_that_share_a_slot_or_a_piece() {
         }
         assert_eq!(events[CALLER_EVENT].iter().sum::<usize>(), transfers.len(), "{call:?}");
     }
+}
+
+/// The most commands that a collective puts on one stream, with eight ranks on each node.
+fn longest_queue(nodes: usize, bytes: usize, slot_bytes: usize) -> usize {
+    let placement = Placement::new(&Vec::from_iter((0..8 * nodes).map(|rank| rank / 8)));
+    let shape = Shape::new(1, placement, Options::default());
+    shape.slot_bytes(slot_bytes);
+    let sum = ReduceOp::Sum;
+    let queues =
+        [Operation::AllReduce(sum), Operation::ReduceScatter(sum), Operation::AllGather].map(|operation| {
+            let transfers = transfers_in(&shape, operation, bytes, &mut 0);
+            let commands = Counters::default().collective(&transfers, |_| std::ptr::null_mut());
+            let on_caller = commands.iter().filter(|(lane, _)| *lane == Lane::Caller).count();
+            on_caller.max(commands.len() - on_caller)
+        });
+    queues.into_iter().max().unwrap()
+}
+
+#[test]
+fn a_collective_of_up_to_2_gib_fits_in_a_devices_queue() {
+    for nodes in [1, 2, 3, 16] {
+        for mib in (1..=2048).step_by(23).chain([2048]) {
+            let commands = longest_queue(nodes, mib << 20, STREAM_SLOT_BYTES);
+            assert!(
+                commands <= if mib <= 512 { 400 } else { 1000 },
+                "{commands} for {mib} MiB on {nodes} nodes"
+            );
+        }
+    }
+}
+
+#[test]
+fn control_with_small_slots_a_layer_of_416_mib_fills_the_queue() {
+    assert!(longest_queue(1, 416 << 20, DEVICE_SLOT_BYTES) > 1024);
 }

@@ -1,7 +1,10 @@
-//! A fallback `tracing` subscriber that prints each distinct warning once on standard error.
+//! The log of the C libraries: each distinct warning once on standard error, and details if `NCCL_DEBUG` asks for them.
 
+use crate::nccl_settings::NcclSettings;
 use std::collections::HashSet;
 use std::fmt::{Debug, Write};
+use std::fs::OpenOptions;
+use std::io::Write as _;
 use std::sync::{Mutex, Once, PoisonError};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -62,7 +65,8 @@ impl Subscriber for Lines {
         event.record(&mut text);
         let line = format!("{}{}", text.message, text.details);
         if self.should_print(&line) {
-            eprintln!("ffreduce: {line}");
+            // One write keeps the lines of several ranks apart. A closed stream must not stop the trainer.
+            let _ = std::io::stderr().write_all(format!("ffreduce: {line}\n").as_bytes());
         }
     }
 
@@ -72,11 +76,38 @@ impl Subscriber for Lines {
 }
 
 /// Installs the subscriber, unless the program has its own.
-pub(crate) fn begin() {
+pub fn install() {
     static BEGUN: Once = Once::new();
     BEGUN.call_once(|| {
         let _ = tracing::subscriber::set_global_default(Lines::default());
     });
+}
+
+/// Logs a line if `NCCL_DEBUG` is `INFO` or `TRACE`, to `NCCL_DEBUG_FILE` if that is set.
+pub fn info(message: impl FnOnce() -> String) {
+    let settings = NcclSettings::read();
+    let level = settings.text("NCCL_DEBUG").unwrap_or_default();
+    if !["INFO", "TRACE"].iter().any(|verbose| level.eq_ignore_ascii_case(verbose)) {
+        return;
+    }
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let (host, process) = (host.trim().split('.').next().unwrap_or_default(), std::process::id().to_string());
+    let line = format!("{host}:{process} ffreduce INFO {}\n", message());
+    let file = settings.text("NCCL_DEBUG_FILE").map(|path| path.replace("%h", host).replace("%p", &process));
+    // NCCL does not open its log for appending, so it would overwrite these lines.
+    let file = file.filter(|path| !is_open(path));
+    let written =
+        file.map(|path| OpenOptions::new().create(true).append(true).open(path)?.write_all(line.as_bytes()));
+    if !matches!(written, Some(Ok(()))) {
+        let _ = std::io::stderr().write_all(line.as_bytes());
+    }
+}
+
+/// Whether this process has the file open.
+fn is_open(path: &str) -> bool {
+    let Ok(file) = std::fs::canonicalize(path) else { return false };
+    let mut descriptors = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    descriptors.any(|descriptor| descriptor.path().read_link().is_ok_and(|target| target == file))
 }
 
 #[cfg(test)]
