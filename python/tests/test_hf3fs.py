@@ -10,7 +10,7 @@ from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
 
 import pytest
-from hf3fs_fuse.io import extract_mount_point, make_ioring, make_iovec
+from hf3fs_fuse.io import IorPriority, extract_mount_point, make_ioring, make_iovec, read_file
 
 SGLANG = Path(__file__).resolve().parents[2] / ".cache" / "sglang"
 MIB = 1 << 20
@@ -97,3 +97,11 @@ def test_the_client_of_sglang_reads_what_it_has_written(tmp_path, monkeypatch):
     assert client.batch_read(offsets[::-1], read) == [page] * count
     assert all(map(torch.equal, read, pages[::-1]))
     client.close()
+
+
+def test_read_file_returns_the_bytes_or_passes_blocks_to_a_callback(tmp_path):
+    (file := tmp_path / "file").write_bytes(b"0123456789")
+    assert read_file(str(file), off=2, priority=IorPriority.HIGH) == b"23456789"
+    blocks, answers = [], iter([None, 1, True])
+    read_file(str(file), block_size=4, cb=lambda block, at: blocks.append((at, bytes(block))) or next(answers))
+    assert blocks == [(0, b"0123"), (4, b"4567"), (1, b"1234")]

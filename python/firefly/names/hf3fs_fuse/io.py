@@ -5,12 +5,13 @@ from __future__ import annotations
 import errno
 import os
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 from firefly.ring import Ring
 
-__all__ = ["deregister_fd", "extract_mount_point", "make_ioring", "make_iovec", "register_fd"]
+__all__ = ["IorPriority", "deregister_fd", "extract_mount_point", "make_ioring", "make_iovec", "read_file", "register_fd"]
 
 # A larger request is an ordinary system call, whose cost is then small.
 _RING_BYTES = 16 << 20
@@ -160,6 +161,12 @@ class ioring:
                     iov.view()[:result] = memory[place : place + result]
 
 
+class IorPriority:
+    """The values of `priority`, which fs3 ignores."""
+
+    HIGH, NORMAL, LOW = -1, 0, 1
+
+
 def make_iovec(shm: Any, hf3fs_mount_point: str | None, block_size: int = 0, numa: int = -1) -> iovec:
     """Wraps a `multiprocessing.shared_memory.SharedMemory`."""
     return iovec(shm, 0, len(shm.buf))
@@ -196,3 +203,28 @@ def extract_mount_point(path: str) -> str:
     while not os.path.ismount(path):
         path = os.path.dirname(path)
     return path
+
+
+def read_file(
+    fn: str,
+    hf3fs_mount_point: str | None = None,
+    block_size: int = 1 << 30,
+    off: int = 0,
+    priority: int | None = None,
+    cb: Callable[[memoryview, int], int | bool | None] | None = None,
+) -> bytes | None:
+    """Returns a file's bytes from `off`, or passes each block and its offset to `cb`.
+
+    `cb` may return the next offset, or True to stop.
+    """
+    with open(fn, "rb") as file:
+        file.seek(off)
+        if cb is None:
+            return file.read()
+        while block := file.read(block_size):
+            answer = cb(memoryview(block), file.tell() - len(block))
+            if type(answer) is int:
+                file.seek(answer)
+            elif answer:
+                break
+    return None
