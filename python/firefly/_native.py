@@ -1,27 +1,10 @@
-"""The loader of the bundled Rust library (python/native), whose functions run without the GIL."""
+"""The bundled Rust library (python/native), whose functions run without the GIL."""
 
-import importlib
 import os
-import sys
-from functools import cache
-from types import ModuleType
+
+from firefly_fs3._client import library
 
 __all__ = ["library", "threads"]
-
-
-@cache
-def library() -> ModuleType:
-    """Imports the library on first use, because most of the package works without it."""
-    # The library would crash such an interpreter, whose objects have another layout.
-    if "t" in sys.abiflags:
-        raise ImportError("cannot load libffcheckpoint.so in a free-threaded Python: use a standard build")
-    try:
-        return importlib.import_module("firefly.libffcheckpoint")
-    except ModuleNotFoundError:
-        raise ImportError(
-            "firefly was installed without libffcheckpoint.so; build it with"
-            " `cargo build --release -p firefly-checkpoint` and reinstall the package"
-        ) from None
 
 
 def threads() -> int:

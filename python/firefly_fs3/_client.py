@@ -1,4 +1,4 @@
-"""The loader of the bundled Rust library (python/native/src/fs3.rs), whose calls run without the GIL."""
+"""The loader of the bundled Rust library (python/native), which `firefly` uses too."""
 
 import sys
 from functools import cache
@@ -10,13 +10,14 @@ from types import ModuleType
 @cache
 def library() -> ModuleType:
     """An `import` statement would also import `firefly`, and with it torch."""
+    # The library would crash such an interpreter, whose objects have another layout.
     if "t" in sys.abiflags:
-        raise ImportError("cannot use fs3:// in a free-threaded Python: use a standard build")
+        raise ImportError("cannot load libffcheckpoint.so in a free-threaded Python: use a standard build")
     package = find_spec("firefly")
     spec = package and PathFinder.find_spec("firefly.libffcheckpoint", package.submodule_search_locations)
     if spec is None or spec.loader is None:
         raise ImportError(
-            "cannot use fs3://: firefly was installed without libffcheckpoint.so; reinstall firefly-cluster"
+            "firefly was installed without libffcheckpoint.so; reinstall firefly-cluster, or run `make python`"
         )
     module = module_from_spec(spec)
     spec.loader.exec_module(module)

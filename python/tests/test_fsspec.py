@@ -614,9 +614,8 @@ def test_changes_of_another_client_are_seen_at_once(fs, root, state, tmp_path):
     assert not fs.exists(path) and fs.ls(root) == []
 
 
-@pytest.mark.parametrize("module", ["firefly_fs3._client", "firefly._native"])
-def test_a_free_threaded_interpreter_is_refused(monkeypatch, module):
-    load = importlib.import_module(module).library.__wrapped__
+def test_a_free_threaded_interpreter_is_refused(monkeypatch):
+    load = importlib.import_module("firefly_fs3._client").library.__wrapped__
     monkeypatch.setattr(sys, "abiflags", "t")
     with pytest.raises(ImportError, match="free-threaded"):
         load()
