@@ -247,12 +247,6 @@ class Batches:
         self._seed_pending &= (saved.epoch, saved.position) == (0, 0)
         self._iteration = None
 
-    def _is_at_end(self) -> bool:
-        """Whether the latest batch is known to be the last of its epoch. A stream does not tell in advance."""
-        return self._length is not None and not batches_left(
-            self._position, self.batch_size, self._length, self.drop_last
-        )
-
     def _rank(self) -> tuple[tuple[int, ...], int]:
         if self._place is not None:
             return self._place

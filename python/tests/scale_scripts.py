@@ -245,8 +245,6 @@ class Script:
             or (self.loss == "z-loss" and self.data == "collated")
             # The graph cannot show whether 64 is a constant.
             or (self.loss == "sum by a constant" and outside)
-            # torch cannot index a DTensor with a boolean mask.
-            or (self.feature in ("tasks", "optional head") and "tp" in plans)
             # A reproducible run cannot look into compiled code, because eager code rounds differently.
             or (self.loss == "compiled sum" and "repro" in plans and outside)
         )

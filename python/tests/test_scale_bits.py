@@ -65,7 +65,9 @@ class Text(torch.utils.data.Dataset):
 def train(plan, steps, dtype=torch.float32, net=Net, directory=None, microbatch=MICROBATCH, **settings):
     """The run's hash after so many steps."""
     run = scale.start(f"microbatch={microbatch} {plan}")
-    model, optimizer = run.shard(net().to(dtype), lambda params: torch.optim.AdamW(params, lr=0.01, **settings))
+    # `Branches` chooses by a microbatch's first sample, so it cannot equal a run without microbatches.
+    make = partial(torch.optim.AdamW, lr=0.01, **settings)
+    model, optimizer = run.shard(net().to(dtype), make, exact=net is not Branches)
     for text in run.batches(Text(), BATCH, epochs=1000, checkpoints=directory, every=1):
         if run.steps == steps:
             break

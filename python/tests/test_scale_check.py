@@ -121,7 +121,7 @@ for batch in run.batches(data, 4):
     assert check(str(script), [], "dp=2", None) == 0
     message, _ = capfd.readouterr()
     # The gradients, 104 bytes for the loss weight, and 20 per model for its unused parameters.
-    assert "weights            128 B" in message and "all-reduce         272 B" in message
+    assert "weights            128 B" in message and "all-reduce         280 B" in message
 
 
 VERIFIED = """

@@ -194,7 +194,7 @@ def test_a_resumed_script_that_stops_before_its_checkpoint_fails(tmp_path, capfd
         run(1, lambda rank, epochs=epochs: exits(epochs))
     with pytest.raises(RankFailed, match="exit code 1"):
         run(1, lambda rank: exits(3))
-    assert "ended after 3 epochs without training" in capfd.readouterr().err
+    assert "Add `if run.skipped: continue`" in capfd.readouterr().err
 
 
 def test_the_search_for_state_keeps_no_variable_alive(tmp_path):

@@ -624,7 +624,9 @@ def test_a_learning_rate_that_starts_again_is_refused(tmp_path):
     def train(directory, rate, stop=None, **options):
         running = scale.start()
         _, optimizer = running.shard(tower(), sgd, functional.mse_loss)
-        for index, batch in enumerate(running.batches(pairs(), 2, checkpoints=tmp_path / directory, **options)):
+        # `enumerate` cannot continue its count behind another iterator, such as a progress bar.
+        batches = (each for each in running.batches(pairs(), 2, checkpoints=tmp_path / directory, **options))
+        for index, batch in enumerate(batches):
             optimizer.param_groups[0]["lr"] = rate(index, running.steps)
             running.step(batch)
             if running.steps + 1 == stop:

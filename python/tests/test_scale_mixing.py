@@ -3,6 +3,8 @@
 import copy
 import pickle
 from dataclasses import replace
+from functools import partial
+from itertools import product
 
 import numpy
 import pytest
@@ -502,3 +504,123 @@ def test_the_check_leaves_no_trace():
         return total, found
 
     run(2, lambda rank: torch.testing.assert_close(draws(), draws(exact=False), rtol=0, atol=0))
+
+
+class Switched(nn.Module):
+    """Mixes its inputs or its activations while the script says so."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers, self.mixes, self.weight = tower(), None, 0.0
+
+    def forward(self, inputs):
+        inputs = torch.lerp(inputs, inputs.flip(0), self.weight) / 2 if self.mixes == "always" else inputs / 2
+        if self.mixes == "inputs" or (self.mixes == "sometimes" and numpy.random.random() < 0.3):
+            inputs = inputs - inputs.mean(0)
+        hidden = self.layers(inputs)
+        return hidden + hidden.roll(1, 0) if self.mixes == "activations" else hidden
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(pairs(64))
+
+
+def switched(plan, setting, manual=False, loss=F.mse_loss, wrap=lambda model: model):
+    """Trains eight steps on a stream. The scheduled trials are in the first, the fourth, and after the last."""
+    running, net = scale.start(plan), Switched()
+    model, optimizer = running.shard(net, sgd, loss)
+    model = wrap(model)
+    for inputs, target in running.batches(Stream(), 8):
+        vars(net).update(setting(running.steps))
+        if manual:
+            loss(model(inputs), target).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        else:
+            running.step((inputs, target))
+        assert type(inputs.clone().detach()).__name__ != "_Traced"
+    return running
+
+
+def test_mixing_between_two_trials_is_refused(monkeypatch):
+    def sixth(mixes):
+        return lambda step: {"mixes": mixes if step == 5 else None}
+
+    def body(rank):
+        refused = partial(pytest.raises, scale.PlanError, match="depends on the other samples|neither a mean nor a sum")
+        plans = ("dp=2", True), ("zero=3", True), ("zero=3", False), ("tp=2 microbatch=4", False), ("pp=2", False)
+        for (plan, manual), mixes in product(plans, ("inputs", "activations")):
+            with refused():
+                switched(plan, sixth(mixes), manual)
+        # The operations stay the same, so only the trial after the loop sees this.
+        with refused():
+            switched("dp=2", lambda step: {"mixes": "always", "weight": 0.3 * (step > 5)})
+        state = {}
+        with refused():
+            switched("dp=2", lambda step: state.update(on=step == 5) or {}, loss=partial(rooted, state))
+        # Only the second rank mixes in the sixth step, and not in the first trial that follows.
+        with refused():
+            switched("dp=2", lambda step: numpy.random.seed(5 * rank) or sixth("sometimes")(step))
+        monkeypatch.setattr(scale.equality, "_MAX_EXTRA_TRIALS", 0)
+        switched("dp=2", sixth("inputs"))
+
+    run(2, body)
+
+
+def rooted(state, output, target):
+    return F.mse_loss(output - output.mean(0) if state["on"] else output, target)
+
+
+def test_a_steady_model_gets_no_extra_trial_and_is_compiled_once():
+    def body(rank):
+        graphs = []
+
+        def backend(graph, _):
+            graphs.append(graph)
+            return graph
+
+        def compiled(model):
+            model.module.compile(backend=backend)
+            return model
+
+        for plan, manual in ("dp=2", True), ("zero=3", False), ("microbatch=2", False):
+            assert switched(plan, lambda _: {}, manual)._trained[0].checks._extra_trials == 0, plan
+        switched("dp=2", lambda _: {}, True, wrap=compiled)
+        inputs = [
+            node.meta["example_value"] for graph in graphs for node in graph.graph.nodes if node.op == "placeholder"
+        ]
+        assert graphs and not any("Traced" in type(each).__name__ for each in inputs)
+        with pytest.raises(scale.PlanError, match="depends on the other samples"):
+            switched("dp=2", lambda step: {"mixes": "inputs" if step == 5 else None}, True, wrap=compiled)
+
+    run(2, body)
+
+
+class Counting(nn.Module):
+    """Scales its output by a number that each call changes by `step(inputs)`."""
+
+    def __init__(self, step, count=0, used=True):
+        super().__init__()
+        self.layers, self.step, self.count, self.used, self.longest = tower(), step, count, used, 0
+
+    def forward(self, inputs):
+        self.count += self.step(inputs)
+        self.longest = max(self.longest, len(inputs))
+        return self.layers(inputs) * (min(1, self.count / 50) if self.used else 1) * (self.longest >= len(inputs))
+
+
+def test_state_in_attributes_is_right_or_refused():
+    def counting(*args, **options):
+        return Case(lambda: Counting(*args, **options), pairs(24), 8, F.mse_loss)
+
+    def body(rank):
+        for count in 0, torch.zeros(()):
+            _, model = counting(lambda _: 1, count).check("microbatch=2")
+            assert model.count == 3
+        for plan, step in ("dp=2", len), ("dp=2", lambda x: x.abs().mean().item()), ("pp=2", lambda _: 1):
+            with pytest.raises(scale.PlanError, match="changes Counting.count, on which the result depends"):
+                counting(step).train(plan)
+            counting(step, used=False).check(plan)
+
+    run(2, body)

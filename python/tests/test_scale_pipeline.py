@@ -300,7 +300,6 @@ def test_a_run_resumes_as_a_pipeline_and_back(tmp_path):
 
     whole = train("")
     # The last step of each was not saved.
-    parts = (
-        train("", tmp_path / "run", 3)[:2] + train("pp=2", tmp_path / "run", 4)[:3] + train("dp=2", tmp_path / "run")
-    )
-    assert parts == pytest.approx(whole, rel=1e-4)
+    train("", tmp_path / "run", 3)
+    train("pp=2", tmp_path / "run", 6)
+    assert train("dp=2", tmp_path / "run") == pytest.approx(whole, rel=1e-4)

@@ -6,7 +6,9 @@ from scale_scripts import outcomes
 # Script 306 computes its first step twice, and must update BatchNorm's statistics only once.
 # In 487, a constant factor looks like a share of the samples for one step.
 # In 224, the ranks draw the same noise for different numbers of samples.
-FAST = [*range(9), 224, 306, 487]
+# In 245, a square batch is transposed. In 249, a resumed run begins with a batch as small as a constant divisor.
+# In 389, only two of three ranks share noise. In 412, a model indexes with a mask under tp.
+FAST = [*range(6), 224, 245, 249, 306, 389, 412, 487]
 
 
 @pytest.mark.parametrize("numbers", [FAST, pytest.param(range(500), marks=pytest.mark.slow)], ids=["few", "all"])

@@ -35,7 +35,11 @@ class Timer:
             # A call from another wrapped function is counted there.
             if self.is_running and sign > 0:
                 return function(*args, **kwargs)
-            began, outer, self.is_running = time.thread_time(), self.is_running, sign > 0
+            began, outer, self.is_running = (
+                time.thread_time(),
+                self.is_running,
+                sign > 0,
+            )
             try:
                 return function(*args, **kwargs)
             finally:
@@ -51,13 +55,24 @@ def rank_main(plan: str) -> None:
     from firefly import scale
     from firefly.scale.equality import EqualityChecks
     from firefly.scale.mixing import Mixing
+    from firefly.scale.signatures import Signature
     from firefly.scale.trial import Trial
     from firefly.scale.weighting import Weighting, Weights
 
     timer, weights, trials = Timer(), Timer(), Timer()
     trials.wrap(Trial, "run")
     weights.wrap(Weighting, "sum")
-    for name in "before_step", "after_update", "_before_forward":
+    timer.wrap(Signature, "__init__")
+    timer.wrap(Signature, "add")
+    for name in (
+        "_begin",
+        "_end",
+        "after_update",
+        "after_batch",
+        "after_loop",
+        "_before_forward",
+        "_after_forward",
+    ):
         timer.wrap(EqualityChecks, name)
     timer.wrap(Weighting, "after_forward")
     timer.wrap(Weights, "weigh")
@@ -70,11 +85,18 @@ def rank_main(plan: str) -> None:
 
     def measure(loop: str) -> tuple[float, ...]:
         run, (model, data) = scale.start(plan), model_and_data(RANKS * SAMPLES)
-        model, optimizer = run.shard(model, lambda params: torch.optim.AdamW(params, lr=1e-4))
+        model, optimizer = run.shard(
+            model, lambda params: torch.optim.AdamW(params, lr=1e-4)
+        )
         timer.seconds = first = began = 0.0
         for batch in run.batches(data, len(data), epochs=FIRST_STEPS + STEPS):
             if run.steps == FIRST_STEPS:
-                first, timer.seconds, weights.seconds, began = timer.seconds, 0.0, 0.0, time.thread_time()
+                first, timer.seconds, weights.seconds, began = (
+                    timer.seconds,
+                    0.0,
+                    0.0,
+                    time.thread_time(),
+                )
                 trials.seconds = trials.calls = 0
             if loop == "run.step":
                 run.step(batch)
@@ -82,15 +104,30 @@ def rank_main(plan: str) -> None:
                 model(**batch).loss.backward()
                 optimizer.step()
                 optimizer.zero_grad()
-        checks = (timer.seconds - trials.seconds - (0 if loop == "run.step" else weights.seconds)) / STEPS
-        step, trial = (time.thread_time() - began - trials.seconds) / STEPS, trials.seconds / trials.calls
-        return first, checks + trial / TRIAL_INTERVAL, weights.seconds / STEPS, step, trial
+        checks = (
+            timer.seconds
+            - trials.seconds
+            - (0 if loop == "run.step" else weights.seconds)
+        ) / STEPS
+        step, trial = (
+            (time.thread_time() - began - trials.seconds) / STEPS,
+            trials.seconds / trials.calls,
+        )
+        return (
+            first,
+            checks + trial / TRIAL_INTERVAL,
+            weights.seconds / STEPS,
+            step,
+            trial,
+        )
 
     serve(measure)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--plans", nargs="+", default=["dp=2", "zero=3"])
     parser.add_argument("--json", type=Path)
     parser.add_argument("--rank-of", help=argparse.SUPPRESS)
@@ -101,9 +138,26 @@ def main() -> None:
     for plan in args.plans:
         with closing(Ranks([__file__, "--rank-of", plan], RANKS)) as ranks:
             for loop in "run.step", "custom":
-                seconds = result[f"{plan} {loop}"] = max(ranks.measure(loop), key=lambda each: each[1])
-                rows.append([plan, loop, *(f"{1000 * each:.2f}" for each in seconds), f"{seconds[1] / seconds[3]:.2%}"])
-    columns = ["plan", "loop", "first checks, ms", "checks, ms", "all-reduce, ms", "step, ms", "later trial, ms"]
+                seconds = result[f"{plan} {loop}"] = max(
+                    ranks.measure(loop), key=lambda each: each[1]
+                )
+                rows.append(
+                    [
+                        plan,
+                        loop,
+                        *(f"{1000 * each:.2f}" for each in seconds),
+                        f"{seconds[1] / seconds[3]:.2%}",
+                    ]
+                )
+    columns = [
+        "plan",
+        "loop",
+        "first checks, ms",
+        "checks, ms",
+        "all-reduce, ms",
+        "step, ms",
+        "later trial, ms",
+    ]
     table("CPU time per step of a small Llama", [*columns, "checks (target 1 %)"], rows)
     write(args.json, {"seconds": result})
 

@@ -43,7 +43,8 @@ def train(
     run.shard(make(), lambda params: torch.optim.AdamW(params, lr=options.rate), loss)
 
     is_main = dist.get_rank() == 0
-    losses: list[float] = []
+    # With the underscore, a resume starts this list again, like the timer.
+    _losses: list[float] = []
     began = time.monotonic()
     batches = run.batches(
         dataset, options.batch, epochs=options.epochs, checkpoints=options.checkpoints, every=options.every
@@ -53,22 +54,23 @@ def train(
         if not run.last:
             # With `reproducible` a batch comes in microbatches.
             continue
-        losses.append(value)
+        _losses.append(value)
         step = run.steps + 1
         if is_main:
             job.report(loss=value)
         if is_main and step % 20 == 0:
-            recent = losses[-20:]
+            recent = _losses[-20:]
             print(f"step {step}: loss {sum(recent) / len(recent):.3f}", flush=True)
         if step == options.steps:
             run.stop()
     seconds = time.monotonic() - began
     digest = run.digest()
     if is_main:
-        if losses:
-            print(f"\nloss\n{curve(losses)}\n")
+        if _losses:
+            print(f"\nloss\n{curve(_losses)}\n")
         print(
-            f"{len(losses)} steps, {len(losses) / seconds:.1f} per second; digest of weights and optimizer: {digest[:16]}"
+            f"{len(_losses)} steps, {len(_losses) / seconds:.1f} per second; "
+            f"digest of weights and optimizer: {digest[:16]}"
         )
     dist.destroy_process_group()
 

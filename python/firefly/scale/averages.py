@@ -1,9 +1,9 @@
 """The script's own copies of weights. Checkpoints include those that change, such as a moving average."""
 
 import weakref
-import zlib
 from collections import OrderedDict
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
+from copy import deepcopy
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -19,14 +19,14 @@ from torch.utils._pytree import tree_leaves
 
 from firefly.checkpoint.state import Varying, named_tensors
 
+from .counters import Counters
+from .ddp import inner
 from .plan import PlanError
-from .tree import local
+from .tree import local, sampled_checksum
 from .variables import Path, attributes, find_paths, name_of, unique, value_at
 
-__all__ = ["Averages", "sampled_checksum"]
+__all__ = ["Averages"]
 
-# So many values of each tensor show whether it has changed.
-_SAMPLED = 64
 # Longer lists hold data, and not copies of parameters.
 _MAX_TENSORS = 100_000
 
@@ -34,30 +34,31 @@ _MAX_TENSORS = 100_000
 class Averages(Varying):
     """The modules, and the lists and dictionaries of tensors, that the script's variables lead to."""
 
-    def __init__(self) -> None:
+    def __init__(self, counters: Counters) -> None:
         self._known: dict[str, _Copy] = {}
-        self._searched = False
+        self._counters, self._searched = counters, False
 
-    def find(
-        self, sharded: Container[nn.Module], models: Sequence[Sequence[torch.Tensor]], also: Mapping[str, Any]
-    ) -> None:
-        """Looks through the script's variables at the start of a loop. `models` has each model's parameters."""
-        named = [*also.values()]
-        own = {_address(each) for each in chain(*models, tree_leaves(named)) if isinstance(each, torch.Tensor)}
-        trained = [{param.shape for param in params if param.requires_grad} for params in models]
+    def find(self, sharded: Container[nn.Module], models: Sequence[nn.Module], also: Mapping[str, Any]) -> None:
+        """Looks through the script's variables at the start of a loop."""
+        named, params = [*also.values()], [[*model.parameters()] for model in models]
+        own = {_address(each) for each in chain(*params, tree_leaves(named)) if isinstance(each, torch.Tensor)}
+        trained = [{param.shape for param in some if param.requires_grad} for some in params]
+
+        def is_copy(held: Sequence[torch.Tensor]) -> bool:
+            shapes = {each.shape for each in held}
+            return any(len(shapes & each) * 2 > len(each) for each in trained) and own.isdisjoint(map(_address, held))
 
         def wanted(value: Any) -> bool:
             if issubclass(type(value), nn.Module):
                 return not any(each in sharded for each in value.modules())
-            shapes = set(_shapes(value).values())
-            similar = any(len(shapes & theirs) * 2 > len(theirs) for theirs in trained)
-            return similar and own.isdisjoint(map(_address, _held(value).values()))
+            return is_copy(_tensors(value))
 
+        self._models, self._is_copy = models, lambda value: wanted(value) and is_copy(_tensors(value))
+        self._add_declared()
         found = list(find_paths(wanted, named, (Optimizer,)))
         modules = [value for _, value in found if isinstance(value, nn.Module)]
         skipped = {each for module in modules for each in module.modules() if each is not module}
         is_first, self._searched = not self._searched, True
-        self._known = {name: each for name, each in self._known.items() if each.tensors()}
         for path, value in found:
             if isinstance(value, nn.Module):
                 saved = isinstance(value, AveragedModel) or any(value is each for each in named)
@@ -66,13 +67,30 @@ class Averages(Varying):
             if not any(each.current() is value for each in self._known.values()):
                 self._known[unique(name_of(path), self._known)] = _Copy(path, value, is_first)
 
+    def _add_declared(self) -> None:
+        """Adds the copies that the script has put into variables that were None, such as its best weights."""
+        self._known = {name: each for name, each in self._known.items() if each.tensors()}
+        for variable in self._counters.declared():
+            value, path = variable.value, variable.path[1:]
+            is_new = value is not None and not any(each.current() is value for each in self._known.values())
+            if is_new and self._is_copy(value):
+                self._known[name_of(path)] = _Copy(path, value, is_early=True, has_changed=True)
+
     def entries(self) -> dict[str, Any]:
+        self._add_declared()
         # A module itself would be copied in the background, although the script may change it before the next step.
-        return {name: each.state() for name, each in self._known.items() if each.has_changed()}
+        return {name: each.state(self._models) for name, each in self._known.items() if each.has_changed()}
 
     def targets(self, saved: set[str]) -> dict[str, Any]:
         names = {name.partition(".")[0] for name in saved}
-        targets = {name: each.state() for name, each in self._known.items() if name in names and each.tensors()}
+        for variable in self._counters.declared():
+            if variable.value is None and (name := name_of(variable.path[1:])) in names:
+                for model in self._models:
+                    state = (inner(model) if f"{name}.unwrapped" in saved else model).state_dict()
+                    if all(f"{name}.weights.{key.removeprefix('module.')}" in saved for key in state):
+                        variable.assign(deepcopy(state))
+        self._add_declared()
+        targets = {name: each.state([]) for name, each in self._known.items() if name in names}
         missing = sorted(names - set(targets))
         # A script may keep its average only on rank 0.
         if dist.get_rank() == 0 and missing:
@@ -91,7 +109,7 @@ class Averages(Varying):
 class _Copy:
     """One module, list or dictionary, with the counters of the object that holds it."""
 
-    def __init__(self, path: Path, value: Any, is_early: bool) -> None:
+    def __init__(self, path: Path, value: Any, is_early: bool, has_changed: bool = False) -> None:
         self._path, shapes = path, _shapes(value)
         # The script may assign a new list or dictionary in each step. If a loop has made it, it is then only temporary.
         identity = None if is_early else [weakref.ref(each) for each in _held(value).values()]
@@ -104,13 +122,12 @@ class _Copy:
         self.current: Callable[[], Any] = (
             weakref.ref(value) if isinstance(value, nn.Module) else partial(value_at, path, is_same)
         )
-        self._checksum: int | None = sampled_checksum(self.tensors())
+        self._checksum = None if has_changed else sampled_checksum(self.tensors())
         self._initial = self._counters()
 
     def tensors(self) -> list[torch.Tensor]:
         """Returns the parameters, or nothing if the script no longer has them."""
-        value = self.current()
-        return [*value.parameters()] if isinstance(value, nn.Module) else [*_held(value).values()]
+        return _tensors(self.current())
 
     def has_changed(self) -> bool:
         tensors = self.tensors()
@@ -118,12 +135,14 @@ class _Copy:
             self._checksum = None
         return bool(tensors) and self._checksum is None
 
-    def state(self) -> dict[str, Any]:
+    def state(self, models: Sequence[nn.Module]) -> dict[str, Any]:
         value = self.current()
         counters = [[key, each] for key, each in self._counters().items() if each != self._initial.get(key)]
         # Under `dp`, the names of a model's parameters have DDP's prefix.
         held = {str(key).removeprefix("module."): each for key, each in _held(value).items()}
-        return {"weights": named_tensors(value) if isinstance(value, nn.Module) else held, "counters": counters}
+        state = {"weights": named_tensors(value) if isinstance(value, nn.Module) else held, "counters": counters}
+        unwrapped = held.keys() == _held(value).keys() and any(each is not inner(each) for each in models)
+        return state | {"unwrapped": True} if unwrapped else state
 
     def install(self, counters: list[Any]) -> None:
         self._checksum = None
@@ -158,6 +177,10 @@ def _held(value: Any) -> dict[Any, torch.Tensor]:
     return held
 
 
+def _tensors(value: Any) -> list[torch.Tensor]:
+    return [*value.parameters()] if issubclass(type(value), nn.Module) else [*_held(value).values()]
+
+
 def _shapes(value: Any) -> dict[Any, torch.Size]:
     return {key: each.shape for key, each in _held(value).items()}
 
@@ -165,13 +188,3 @@ def _shapes(value: Any) -> dict[Any, torch.Size]:
 def _address(tensor: torch.Tensor) -> int:
     """Empty shards and sparse tensors have no address."""
     return (tensor.layout == torch.strided and local(tensor.detach()).data_ptr()) or id(tensor)
-
-
-def sampled_checksum(tensors: Iterable[torch.Tensor]) -> int:
-    """Reads values, because a tensor's version does not count the changes that are made through `.data`."""
-    samples = [
-        values.flatten()[:: max(values.numel() // _SAMPLED, 1) | 1].float()
-        for values in (local(each.data) for each in tensors if not nn.parameter.is_lazy(each))
-        if type(values) is torch.Tensor and values.is_floating_point() and not (values.is_meta or values.is_sparse)
-    ]
-    return zlib.crc32(torch.cat([each.to(samples[0].device) for each in samples]).cpu().numpy().data) if samples else 0

@@ -14,7 +14,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from .ddp import inner
 from .plan import Plan, PlanError
 from .rules import not_equal
-from .tree import local
+from .tree import local, whole
 from .world import is_dry_run
 
 __all__ = ["BatchNorms", "microbatch_error"]
@@ -63,10 +63,10 @@ class BatchNorms:
     @torch.compiler.disable
     def _synchronised(self, name: str, module: Any, input: torch.Tensor) -> torch.Tensor:
         module._check_input_dim(input)
-        whole = _whole(input)
-        values = whole.to(torch.promote_types(whole.dtype, torch.float32))
-        variance, mean = (each.double() for each in torch.var_mean(values, [0, *range(2, whole.ndim)], correction=0))
-        count, layer = whole.numel() // len(mean), zlib.crc32(name.encode())
+        full = whole(input)
+        values = full.to(torch.promote_types(full.dtype, torch.float32))
+        variance, mean = (each.double() for each in torch.var_mean(values, [0, *range(2, full.ndim)], correction=0))
+        count, layer = full.numel() // len(mean), zlib.crc32(name.encode())
         moments = (
             count * torch.cat([mean, variance + mean * mean]) if count else values.sum() + mean.new_zeros(2 * len(mean))
         )
@@ -81,10 +81,10 @@ class BatchNorms:
                 momentum = 1 / int(batches) if module.momentum is None else module.momentum
                 for buffer, value in (module.running_mean, mean), (module.running_var, variance * total / (total - 1)):
                     local(buffer).lerp_(value.to(buffer.dtype), momentum)
-        scale = (variance + module.eps).rsqrt() * (1 if module.weight is None else _whole(module.weight))
-        shift = (0 if module.bias is None else _whole(module.bias)) - mean * scale
-        scale, shift = (each.to(values.dtype).view(-1, *[1] * (whole.ndim - 2)) for each in (scale, shift))
-        output = torch.addcmul(shift, values, scale).to(whole.dtype)
+        scale = (variance + module.eps).rsqrt() * (1 if module.weight is None else whole(module.weight))
+        shift = (0 if module.bias is None else whole(module.bias)) - mean * scale
+        scale, shift = (each.to(values.dtype).view(-1, *[1] * (full.ndim - 2)) for each in (scale, shift))
+        output = torch.addcmul(shift, values, scale).to(full.dtype)
         return DTensor.from_local(output, input.device_mesh, [Replicate()]) if isinstance(input, DTensor) else output
 
 
@@ -100,7 +100,3 @@ class _Sum(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> Any:
         return _Sum.apply(gradients[0], ctx.group), None
-
-
-def _whole(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor

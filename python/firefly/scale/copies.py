@@ -1,6 +1,6 @@
 """Copies of a sharded model, such as moving averages of its weights."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from copy import deepcopy
 from types import SimpleNamespace
 from typing import Any, NoReturn
@@ -13,6 +13,7 @@ from torch.optim.swa_utils import AveragedModel
 from .ddp import DistributedDataParallel
 from .methods import wrap_method
 from .plan import PlanError
+from .tree import whole
 from .variables import find_objects
 
 __all__ = ["Replicated", "gather_for_averages", "refuse_copy"]
@@ -65,7 +66,5 @@ def _update_average(average: nn.Module, update: Callable[[Any], None], /, model:
             "`[param.detach().clone() for param in model.parameters()]` instead"
         )
 
-    def whole(tensors: Iterable[torch.Tensor]) -> Callable[[], list[torch.Tensor]]:
-        return [each.full_tensor() if isinstance(each, DTensor) else each for each in tensors].copy
-
-    update(SimpleNamespace(parameters=whole(model.parameters()), buffers=whole(model.buffers())))
+    params, buffers = [*map(whole, model.parameters())], [*map(whole, model.buffers())]
+    update(SimpleNamespace(parameters=params.copy, buffers=buffers.copy))

@@ -157,8 +157,12 @@ class Engine:
             self.router.share_statistics(parts[0].statistics)
         self._settings.remember()
 
-    def settle(self) -> None:
-        """Applies the script's changes now, so that a trial does not undo them when it restores the attributes."""
+    @contextmanager
+    def settled(self) -> Iterator[None]:
+        """The context of a trial, which restores the stages' attributes and must not undo the script's changes."""
+        self._follow_changes()
+        self._settings.remember()
+        yield
         self._follow_changes()
         self._settings.remember()
 
@@ -205,7 +209,8 @@ class Engine:
         """Each of torch's runtimes supports one microbatch count and one shape."""
         model = self._parts[0]
         settings = [bool(getattr(getattr(model, "config", None), name, None)) for name in _COLLECTED_OUTPUTS]
-        return len(calls), evaluate, model.training, *settings, _shapes(calls[0])
+        # An evaluation has no context. That of a trial enables gradients, which changes the stages' results.
+        return len(calls), evaluate, calls[0].autocast is nullcontext, model.training, *settings, _shapes(calls[0])
 
     def _runtime(self, calls: Sequence[Call], evaluate: bool) -> tuple[_PipelineScheduleRuntime, "list[_Stage]"]:
         """Returns the runtime that `prepare` has built, and selects its routes."""

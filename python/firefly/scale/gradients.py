@@ -120,14 +120,16 @@ class Gradients:
                 torch._foreach_mul_(list(grads.values()), factor)
 
     @torch.no_grad()
-    def finish(self) -> None:
-        """Completes the gradients before clipping or the optimizer's step. This is a collective."""
+    def finish(self, signal: bool = False) -> bool:
+        """Completes the gradients before clipping or the optimizer's step. This is a collective.
+
+        Returns whether any rank has passed `signal`, which then needs no all-reduce of its own."""
         for unit in self._units:
             # A forward pass without a backward pass leaves gathered weights, which the step would make stale.
             unit.reshard()
         pending, self._pending = self._pending, False
         if not pending or (self._plan.dp == 1 and not self._plan.reproducible):
-            return
+            return signal and pending
         self._average(self._unsharded)
         flags = [
             index in self._used or not param.requires_grad or (param.grad is not None and bool(local(param.grad).any()))
@@ -135,7 +137,7 @@ class Gradients:
         ]
         rates = [float(group.get("lr") or 0) for group in self._optimizer.param_groups]
         signatures = [*_signature(self._calls), *_signature(rates)]
-        state = torch.tensor([*signatures, *flags], dtype=torch.float32, device=self._device)
+        state = torch.tensor([*signatures, signal, *flags], dtype=torch.float32, device=self._device)
         if self._plan.dp > 1:
             dist.all_reduce(state, dist.ReduceOp.MAX, group=self._group)
         self._compare_calls(state)
@@ -145,10 +147,11 @@ class Gradients:
                 f"the ranks have different learning rates, such as {rates} on this one. No step was taken. Give a "
                 "scheduler the same value on all ranks, as in `scheduler.step(run.gather(loss).mean())`"
             )
-        if not state[4:].all():
-            for param, used in zip(self._params, state[4:].tolist(), strict=True):
+        if not state[5:].all():
+            for param, used in zip(self._params, state[5:].tolist(), strict=True):
                 if not used:
                     param.grad = None
+        return not is_dry_run() and bool(state[4])
 
     def _hook_parameters(self) -> None:
         for unit in self._units:

@@ -8,7 +8,8 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.distributed.tensor import DTensor
+
+from .tree import whole
 
 __all__ = [
     "chain",
@@ -57,7 +58,7 @@ def inputs_of(node: Any) -> list[torch.Size]:
 
 def number(value: Any) -> float:
     with torch.no_grad():
-        return float(value.full_tensor() if isinstance(value, DTensor) else value)
+        return float(whole(value))
 
 
 def source_of(node: Any) -> Any:

@@ -1,10 +1,10 @@
 """The work between two steps: checkpoints, preemption and resumption."""
 
-import atexit
+import gc
 import os
 import sys
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -17,7 +17,7 @@ from firefly.data_state import State
 
 from .gradients import Gradients
 
-__all__ = ["Checkpointer", "Cursor"]
+__all__ = ["Checkpointer", "Cursor", "Loop"]
 
 _log = get_logger("firefly.scale")
 
@@ -66,19 +66,19 @@ class Checkpointer:
         if self._checkpoints is not None and step > self._saved and self._reports:
             last = f"the last checkpoint is of step {self._saved}" if self._saved else "no checkpoint was saved"
             warnings.warn(
-                f"the run.batches loop was left after step {step}, but {last}; call run.stop() instead of `break` to "
-                "end the loop with a checkpoint",
+                f"the run.batches loop was left after step {step}, but {last}; call run.stop() to end the loop "
+                "with a checkpoint",
                 stacklevel=3,
             )
 
-    def restore(self) -> int:
-        """Loads the latest checkpoint, and returns the number of completed steps."""
+    def restore(self, known: int = 0) -> int:
+        """Loads the latest checkpoint, and returns the number of completed steps. It reports any but `known`."""
         if self._checkpoints is None:
             return 0
         step = self._checkpoints.load(self._state) or 0
         # A step restored from memory is not on disk yet.
         self._saved = self._checkpoints.saved or 0
-        if step and dist.get_rank() == 0:
+        if step != known and dist.get_rank() == 0:
             _log.info("resuming after step %d", step)
             if step != self._saved:
                 # The scheduler holds jobs that make no progress, so report this progress.
@@ -104,7 +104,7 @@ class Checkpointer:
             warnings.warn(
                 "this job is being preempted and has no checkpoint directory, so it will restart from step 0; "
                 "pass `checkpoints=` to run.batches",
-                stacklevel=3,
+                stacklevel=4,
             )
         elif leave:
             self.finish(step, models)
@@ -148,11 +148,13 @@ class Cursor:
         self._position: tuple[int, int] | None = None
         self.seed = 0
         """The seed of the first loop, or of the run that saved the checkpoint."""
+        self.loop = {"first epoch": 0, "batches": 0}
+        """Where the current loop began and how far it has come. After a load, it is the loop that saved."""
         self._started = False
-        self._skipped_loops = 0
 
     def resume(self, data: Batches, checkpoints: Any, every: int, state: dict[str, Any], still: bool) -> Checkpointer:
         """Moves `data` to where the previous loop or the latest checkpoint ended."""
+        self.loop = {"first epoch": self.epochs, "batches": 0}
         if self.checkpointer is None:
             self.checkpointer = Checkpointer(checkpoints, every, state, still)
         else:
@@ -161,7 +163,7 @@ class Cursor:
         # scheduler. Loading again in each loop that the checkpoint had reached undoes that.
         resuming = checkpoints is not None and not self._started
         if self._position is None or (resuming and self._position > (self.epochs, 0)):
-            self.steps = self.checkpointer.restore()
+            self.steps = self.checkpointer.restore(self.steps)
             self.seed = data.state_dict()["seed"]
         else:
             epoch, position = self._position
@@ -177,6 +179,7 @@ class Cursor:
     def advance(self, data: Batches) -> None:
         """Records a completed step."""
         self.steps += 1
+        self.loop["batches"] += 1
         self._started = True
         self._remember(data)
 
@@ -184,24 +187,32 @@ class Cursor:
         """Records that a loop has reached its last epoch's end."""
         self.epochs = end
         self._remember(data)
-        self._skipped_loops += not self._started
-        if self._skipped_loops == 2 and not self._started and dist.get_rank() == 0:
-            atexit.register(self._require_caught_up)
-
-    def _require_caught_up(self) -> None:
-        """Early stopping sees no improvement in the epochs that a resumed run skips, and would end it with success."""
-        failed = hasattr(sys, "last_value")
-        if not (self._started or failed) and self._position and self._position > (self.epochs, 0):
-            _log.error(
-                "the resumed script ended after %d epochs without training, but its checkpoint of step %d is from a "
-                "later epoch. Finished epochs yield no batches, so skip the validation and early stopping after a loop "
-                "that had none, and save their state with `also=` in run.batches",
-                self.epochs,
-                self.steps,
-            )
-            sys.stdout.flush()
-            # An exit handler cannot change the exit code in another way.
-            os._exit(1)
 
     def _remember(self, data: Batches) -> None:
         self._position = data.epoch, data.position
+
+
+class Loop:
+    """The iterator of `Run.batches`. After a restart, it makes an `enumerate` around it continue its count."""
+
+    def __init__(self, start: Callable[[Callable[[int], None]], Generator[Any, None, None]]) -> None:
+        """`start` gets a function, which takes the number of batches that the loop had before the restart."""
+        self._earlier: list[int] = []
+        self._batches, self._is_counting = start(self._earlier.append), False
+        self.close = self._batches.close
+
+    def __iter__(self) -> "Loop":
+        return self
+
+    def __next__(self) -> Any:
+        if self._is_counting:
+            return None
+        batch = next(self._batches)
+        if self._earlier and (earlier := self._earlier.pop()):
+            # `enumerate` reads its count only when this call has returned, and taking items is the only way to set it.
+            self._is_counting = True
+            for counter in (each for each in gc.get_referrers(self) if type(each) is enumerate):
+                for _ in range(earlier):
+                    next(counter)
+            self._is_counting = False
+        return batch

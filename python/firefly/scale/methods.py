@@ -43,11 +43,14 @@ def pending_call(model: nn.Module) -> Callable[..., Any]:
     method = router and router._requested
 
     def call(*args: Any, **kwargs: Any) -> Any:
+        pending = router and router._requested
         try:
+            if router:
+                router._requested = method
             return model(*args, **kwargs)
         finally:
             if router:
-                router._requested = method
+                router._requested = pending
 
     return call
 

@@ -12,8 +12,8 @@ import math
 import operator
 import re
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import accumulate
@@ -27,6 +27,7 @@ from .graph import is_regulariser, walk
 from .positions import Observed, Parts
 from .terms import Term
 from .tree import checksum, tensors
+from .variables import restored
 from .world import restored_generators
 
 __all__ = ["Mixing", "replaced_halves"]
@@ -371,7 +372,7 @@ class Mixing:
                     and len((values := each.flatten()[:64]).unique()) > max(2, len(values) / 2)
                 ):
                     # Another rank may have one sample more or less, and then only the first rows are the same.
-                    halves = (rows for rows in (len(each) // 2, (len(each) - 1) // 2) if rows > 2)
+                    halves = (rows for rows in (len(each) // 2, (len(each) - 1) // 2) if rows > 1)
                     self.noise |= {checksum(each[:rows]) for rows in (len(each), *halves)}
 
     def _is_part(self, result: torch.Tensor, operand: torch.Tensor, cuts: bool) -> bool:
@@ -393,11 +394,11 @@ class Mixing:
             leaf = leaves[at]
             return given[at][variant] if at in given else leaf.clone() if isinstance(leaf, torch.Tensor) else leaf
 
-        results = []
+        results, devices = [], [each.device for each in leaves if isinstance(each, torch.Tensor)]
         with suppress(RuntimeError, ValueError, IndexError), torch.no_grad():
             for variant in range(2 if given else 0):
                 args, kwargs = tree_unflatten([operand(at, variant) for at in range(len(leaves))], spec)
-                with _same_random_numbers(leaves):
+                with restored_generators(*devices), restored(x for x in leaves if type(x) is torch.Generator):
                     result = function(*args, **kwargs)
                 results.append([each for each in tree_leaves(result) if isinstance(each, torch.Tensor)])
         return results if len(results) == 2 else []
@@ -478,13 +479,3 @@ def _is_ordinary(tensor: torch.Tensor) -> bool:
 def _set_class(each: list[torch.Tensor], kind: type) -> None:
     for tensor in each:
         tensor.__class__ = kind
-
-
-@contextmanager
-def _same_random_numbers(operands: list[Any]) -> Iterator[None]:
-    devices = (each.device for each in operands if isinstance(each, torch.Tensor))
-    with restored_generators(*devices), ExitStack() as stack:
-        for each in operands:
-            if isinstance(each, torch.Generator):
-                stack.callback(each.set_state, each.get_state())
-        yield

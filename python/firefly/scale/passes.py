@@ -16,7 +16,7 @@ from .terms import Kind
 from .trial import SavedBuffers, without_activations
 from .weighting import TermWeights, Totals, Weighting, Weights, no_single_weight
 
-__all__ = ["Passes"]
+__all__ = ["Microbatches", "Passes"]
 
 Microbatches = list[tuple[Any, Callable[..., None]]]
 

@@ -33,7 +33,8 @@ from torch.utils.checkpoint import checkpoint
 
 from .dataflow import Reads, Snapshot, escaped, get, holders, put, reachable, tensors_in, version
 from .plan import PlanError
-from .tree import in_backward, map_tensors
+from .tree import in_backward, map_tensors, whole
+from .variables import GLOBAL_GENERATORS, restored
 
 __all__ = ["Call", "Remote", "Route", "Runner", "Slot", "Unit"]
 
@@ -269,10 +270,10 @@ class Runner:
             for module, key in self._parameters:
                 change(module._parameters, key, vars(module)[key])
             for unit in {each.module: each for each in sorted(self.units, key=lambda each: each.is_layer)}.values():
-                whole = unit.module._compiled_call_impl or unit.module._call_impl
+                call = unit.module._compiled_call_impl or unit.module._call_impl
                 if unit.is_layer and not unit.module._compiled_call_impl:
                     change(vars(unit.module), "forward", partial(state.intercept, unit, unit.module.forward))
-                change(vars(unit.module), "_compiled_call_impl", partial(state.intercept, unit, whole))
+                change(vars(unit.module), "_compiled_call_impl", partial(state.intercept, unit, call))
             for unit in self.units:
                 change(unit.parent._modules, unit.key, unit.module)
             yield
@@ -291,15 +292,11 @@ class _Pass:
         self._complete: set[Any] = set()
         self._checkpoint = _checkpoint()
 
-    @contextmanager
-    def seeded(self) -> Iterator[None]:
+    def seeded(self) -> ExitStack:
         """Seeds all generators for this pass. Those of Python and NumPy then continue the script's own sequence."""
-        with ExitStack() as restore:
-            if self.call.begin:
-                restore.callback(random.setstate, random.getstate())
-                restore.callback(numpy.random.set_state, numpy.random.get_state())
-            self._seed()
-            yield
+        undo = restored(GLOBAL_GENERATORS if self.call.begin else ())
+        self._seed()
+        return undo
 
     def _seed(self) -> None:
         """All stages run the code between units, and must draw the same numbers there, whichever units they skip."""
@@ -441,7 +438,7 @@ class _Pass:
             results[place] = Result(data, range(len(route.slots), len(route.slots) + len(found)))
             for each in found:
                 exact = not (each.is_floating_point() or each.is_complex() or is_fake(each))
-                kept = (each.full_tensor() if isinstance(each, DTensor) else each).cpu().clone() if exact else None
+                kept = whole(each).cpu().clone() if exact else None
                 self.recorded[len(route.slots)] = each
                 route.slots.append(Slot(each.shape, each.dtype, each.requires_grad, kept))
             return
@@ -518,8 +515,7 @@ def _slots(results: dict[Any, Result]) -> Iterator[int]:
 
 
 def _copy(tensor: torch.Tensor) -> torch.Tensor:
-    whole = tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
-    return whole.clone(memory_format=torch.contiguous_format)
+    return whole(tensor).clone(memory_format=torch.contiguous_format)
 
 
 def _collectors(module: nn.Module) -> list[Any]:

@@ -5,7 +5,7 @@ import random
 import warnings
 import zlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy
@@ -16,22 +16,35 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.swa_utils import AveragedModel
 
+from firefly._logging import get_logger
 from firefly.checkpoint.state import Varying
 from firefly.checkpoint.values import encode
 
+from .ddp import inner
 from .gradients import Gradients
+from .loop import Cursor
 from .plan import PlanError
 from .variables import GENERATORS, attributes, find_objects, find_paths, name_of, unique
 
-__all__ = ["FoundState", "Generators", "PendingGradients", "RateHistory"]
+__all__ = ["FoundState", "Generators", "LoopCount", "PendingGradients", "RateHistory", "Switches"]
+
+_log = get_logger("firefly.scale")
 
 _SAVED = (torch.amp.GradScaler, AveragedModel)
 
 
 class FoundState(Varying):
-    """The script's schedulers, gradient scalers and averaged models, and the generators of numpy and `random`."""
+    """The script's schedulers, gradient scalers and averaged models, and the generators of numpy and `random`.
 
-    def __init__(self, optimizers: Sequence[Optimizer], also: Mapping[str, Any]) -> None:
+    A setting of a scheduler or an optimizer that the restarted script has changed takes the place of the saved one."""
+
+    def __init__(self) -> None:
+        # The settings when each object was first seen, and those that a resume has already reported.
+        self._first: dict[str, Any] = {}
+        self._reported: set[str] = set()
+
+    def find(self, optimizers: Mapping[Optimizer, dict[nn.Parameter, str]], also: Mapping[str, Any]) -> None:
+        """Looks through the script's variables at the start of a loop. Each optimizer comes with its parameters' names."""
         found = list(find_objects(lambda each: issubclass(type(each), _SAVED) or _drives(each, optimizers)))
         # torch marks an optimizer that has had a scheduler. Scanning all objects is slow, and so the last resort.
         for optimizer in optimizers:
@@ -51,7 +64,8 @@ class FoundState(Varying):
                 continue
             # Small objects are saved even if `also` has them, because the resumed script may no longer name them.
             self._objects[f"{kind}{numbers[kind]}"] = each
-        self._random = f"random{dist.get_rank()}"
+        self._optimizers, self._own = optimizers, f"rank{dist.get_rank()}"
+        self._first = {name: _state_of(each) for name, each in self._configured().items()} | self._first
         self.has_scheduler = not all(isinstance(each, _SAVED) for each in found)
 
     def entries(self) -> dict[str, Any]:
@@ -60,7 +74,8 @@ class FoundState(Varying):
         }
         # An array is encoded much faster than a tuple of 625 integers.
         version, words, gaussian = random.getstate()
-        return {**states, self._random: [numpy.random.get_state(), version, numpy.array(words, "uint32"), gaussian]}
+        generators = numpy.random.get_state(), version, numpy.array(words, "uint32"), gaussian
+        return {**states, self._own: [self._first, *generators]}
 
     def targets(self, saved: set[str]) -> dict[str, Any]:
         names = {name.partition(".")[0] for name in saved}
@@ -68,19 +83,34 @@ class FoundState(Varying):
             warnings.warn(f"the checkpoint has no state of {', '.join(missing)}, which starts again", stacklevel=2)
         targets = {name: each if isinstance(each, nn.Module) else None for name, each in self._objects.items()}
         # A rank that the saved run did not have continues with the generators of rank 0.
-        targets[self._random if self._random in names else "random0"] = None
+        targets[self._own if self._own in names else "rank0"] = None
         return {name: each for name, each in targets.items() if name in names}
 
     def install(self, entries: dict[str, Any]) -> None:
+        first: dict[str, Any] = {}
         for name, state in entries.items():
             if (owner := self._objects.get(name)) is None:
-                generator, version, words, gaussian = state
+                first, generator, version, words, gaussian = state
                 numpy.random.set_state(generator)
                 random.setstate((version, tuple(words.tolist()), gaussian))
-            elif not hasattr(owner, "load_state_dict"):
-                vars(owner).update(_merged(vars(owner), state))
-            elif not isinstance(owner, nn.Module) and state:
-                owner.load_state_dict(_merged(owner.state_dict(), state))
+            elif not isinstance(owner, nn.Module):
+                _load(owner, state)
+        for name, owner in self._configured().items():
+            if name in first and (new := _changed(first[name], self._first[name], _state_of(owner))):
+                _load(owner, new)
+                shown = ", ".join(f"{key}={each}" for key, each in new.items() if not key.startswith("_"))
+                if shown not in self._reported and dist.get_rank() == 0:
+                    _log.info("the script has changed its settings since the checkpoint; continuing with %s", shown)
+                self._reported.add(shown)
+
+    def _configured(self) -> dict[str, Any]:
+        """Returns the objects with settings. A pipeline stage may have other parameter groups under another plan."""
+        return {name: each for name, each in self._objects.items() if not isinstance(each, nn.Module)} | {
+            f"{number}:{names.get(group['params'][0])}": group
+            for number, (optimizer, names) in enumerate(self._optimizers.items())
+            for group in optimizer.param_groups
+            if group["params"]
+        }
 
 
 class Generators(Varying):
@@ -174,7 +204,59 @@ class PendingGradients(Varying):
             load[:] = entries.get(name, 0)
 
 
-def _drives(value: Any, optimizers: Sequence[Optimizer]) -> bool:
+class LoopCount(Varying):
+    """The progress of the current loop."""
+
+    def __init__(self, cursor: Cursor) -> None:
+        self._cursor = cursor
+
+    def entries(self) -> dict[str, Any]:
+        return dict(self._cursor.loop)
+
+    def targets(self, saved: set[str]) -> dict[str, Any]:
+        return dict.fromkeys(saved)
+
+    def install(self, entries: dict[str, Any]) -> None:
+        self._cursor.loop |= entries
+
+
+class Switches(Varying):
+    """The parameters that the script has frozen or unfrozen since its first loop, and the modules with another mode."""
+
+    def __init__(self, parts: Sequence[nn.Module]) -> None:
+        found: list[tuple[str, Any, str]] = []
+        for part in map(inner, parts):
+            found += [(name, each, "requires_grad") for name, each in part.named_parameters()]
+            found += [(name, each, "training") for name, each in part.named_modules()]
+        self._first = [(f"{name}.{key}".lstrip("."), each, key, getattr(each, key)) for name, each, key in found]
+
+    def entries(self) -> dict[str, Any]:
+        return {name: not first for name, each, key, first in self._first if getattr(each, key) != first}
+
+    def targets(self, saved: set[str]) -> dict[str, Any]:
+        return dict.fromkeys(sorted(saved))
+
+    def install(self, entries: dict[str, Any]) -> None:
+        for name, each, key, _ in self._first:
+            if name in entries:
+                setattr(each, key, entries[name])
+
+
+def _changed(before: dict[str, Any], now: dict[str, Any], saved: dict[str, Any]) -> dict[str, Any]:
+    """Returns the `saved` items that need another value, because they begin as `now` and no longer as `before`."""
+    changed = {}
+    for key in (key for key in saved if key in before and key in now and repr(before[key]) != repr(now[key])):
+        if repr(saved[key]) == repr(before[key]):
+            changed[key] = now[key]
+        elif key == "lr" and before[key]:
+            # Many schedulers compute the next rate from the current one.
+            changed[key] = saved[key] * now[key] / before[key]
+        elif key == "_schedulers":
+            changed[key] = [each[2] | _changed(*each) for each in zip(before[key], now[key], saved[key], strict=False)]
+    return changed
+
+
+def _drives(value: Any, optimizers: Iterable[Optimizer]) -> bool:
     """Returns whether `value` is a scheduler of one of the optimizers. It need not be one of torch's."""
     if issubclass(type(value), dict) or not any("step" in vars(base) for base in type(value).__mro__):
         return False
@@ -184,7 +266,15 @@ def _drives(value: Any, optimizers: Sequence[Optimizer]) -> bool:
 
 
 def _state_of(owner: Any) -> Any:
-    return _storable(owner.state_dict() if hasattr(owner, "load_state_dict") else vars(owner))
+    state = owner.state_dict() if hasattr(owner, "load_state_dict") else attributes(owner)
+    return _storable({key: each for key, each in state.items() if key not in ("params", "param_names")})
+
+
+def _load(owner: Any, state: dict[str, Any]) -> None:
+    if not hasattr(owner, "load_state_dict"):
+        attributes(owner).update(_merged(attributes(owner), state))
+    elif state:
+        owner.load_state_dict(_merged(owner.state_dict(), state))
 
 
 def _storable(state: Any) -> Any:

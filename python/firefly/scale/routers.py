@@ -16,6 +16,7 @@ from torch.overrides import TorchFunctionMode
 from .methods import wrap_method
 from .plan import PlanError
 from .routing import count_choices, counts_pass
+from .tree import whole
 
 __all__ = ["BIAS_NAMES", "LOAD_NAME", "balanced_routers", "mark_routers", "observe_routers", "router_state"]
 
@@ -94,7 +95,9 @@ class _Padding:
     def note(self, module: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
         # A pipeline stage is called with its microbatch in `call`.
         mask = getattr(kwargs.get("call"), "kwargs", kwargs).get("attention_mask")
-        self.mask = mask if type(mask) is torch.Tensor and mask.ndim == 2 else None
+        self.mask = (
+            mask if isinstance(mask, torch.Tensor) and not isinstance(mask, DTensor) and mask.ndim == 2 else None
+        )
 
 
 class _Choices(TorchFunctionMode):
@@ -125,7 +128,7 @@ def _counted(router: nn.Module, name: str, paddings: list[_Padding], forward: An
             f"balance cannot count the tokens of {name}: it does not choose its experts with `topk`. Remove "
             "`balance`, and update the bias in your training loop"
         )
-    chosen = choices.chosen.full_tensor() if isinstance(choices.chosen, DTensor) else choices.chosen
+    chosen = whole(choices.chosen)
     # The outermost mask with one value per token applies. Inner modules may get masks of other meanings.
     mask = next((mask for mask in masks if mask.numel() * chosen.shape[-1] == chosen.numel()), None)
     count_choices(router.get_buffer(LOAD_NAME), chosen, mask)

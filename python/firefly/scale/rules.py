@@ -42,6 +42,8 @@ class Rules:
         self.exact, self.stated = True, False
         """The `exact=` of `Run.shard`, and whether it was given `weight=`."""
         self.reduction: str | None = None
+        self.usual_samples = 0
+        """A rank's share of a full batch. A resumed run may begin with a smaller one."""
         self.kinds: dict[str, Kind] = {}
         self.parameters: dict[torch.Tensor, int] = {}
         """A number for each parameter, which is the same on all ranks."""
@@ -53,8 +55,6 @@ class Rules:
         self._compiled: Kind | None = None
         # The `numbers` that the model itself gave to each term in the trial.
         self._tried: dict[str, float] = {}
-        # For each mean, its first number of samples and its first `numbers`. That is NaN once they have parted.
-        self._numbers: dict[tuple[int, str], tuple[int, float]] = {}
         # For each mean, its first number of samples, count and `numbers`. They are NaN once they have parted.
         self._averages: dict[tuple[int, str], tuple[int, float, float]] = {}
         # For each mean, its first `numbers`, and their ratio to its share of the samples. That is NaN once it changes.
@@ -75,13 +75,13 @@ class Rules:
     def resolve(self, found: Sequence[Term], size: Size) -> list[Term]:
         """Like `terms`, for the result of `find`."""
         terms = [self._resolve(term, size) for term in found]
-        if self.unstated:
-            for place, term in enumerate(terms):
-                if term.count is not None and self._follows_samples(place, term, size):
-                    raise _unclear(term.name)
+        for place, term in enumerate(terms):
+            if self.unstated and term.count is not None:
                 # A loop that calls the model for each of two samples looks like two means.
-                if term.count is not None and not size.samples == 2 == sum(each.name == term.name for each in terms):
-                    self._require_averaged_once((place, term.name), (size.samples, term.count, term.numbers))
+                is_pair = size.samples == 2 == sum(each.name == term.name for each in terms)
+                self._require_constant_factor(
+                    place, term, (size.samples, math.nan if is_pair else term.count, term.numbers)
+                )
         return self.with_heads([self._shared(place, term, size) for place, term in enumerate(terms)])
 
     def with_heads(self, terms: Sequence[Term]) -> list[Term]:
@@ -180,7 +180,18 @@ class Rules:
             return Kind.SAMPLES
         if len(counts - {None}) > 1:
             return Kind.MEAN
-        return Kind.UNCLEAR if len(kinds) > 1 or Kind.UNCLEAR in kinds else None
+        if len(kinds) == 1 and Kind.UNCLEAR not in kinds:
+            return None
+        if (
+            self.unstated
+            and name.startswith("Div")
+            and len(counts) == 1
+            and 0 < (count := counts.pop() or 0) < self.usual_samples
+        ):
+            # In a full batch, the graph alone would take this divisor for a constant.
+            self._constants[name] = count
+            return Kind.SUM
+        return Kind.UNCLEAR
 
     def require_distinct(self, batch: Any, group: dist.ProcessGroup) -> None:
         """Raises on all ranks if a sum would count one batch of the script's own loader once for each of them."""
@@ -247,20 +258,15 @@ class Rules:
             return term
         return replace(term, count=term.count * first / term.numbers) if term.numbers else term
 
-    def _follows_samples(self, place: int, term: Term, size: Size) -> bool:
-        """Returns whether the factor of a mean has changed in proportion to the samples, as `0.1 * len(y)` does."""
-        samples, first = self._numbers.setdefault((place, term.name), (size.samples, term.numbers))
-        proportional = math.isclose(term.numbers * samples, first * size.samples)
-        if not proportional:
-            self._numbers[place, term.name] = samples, math.nan
-        return proportional and samples != size.samples
-
-    def _require_averaged_once(self, key: tuple[int, str], now: tuple[int, float, float]) -> None:
-        first = self._averages.setdefault(key, now)
-        if _is_averaged_twice([first, now]):
-            raise _averaged_twice(key[1])
-        if first != now:
-            self._averages[key] = 0, math.nan, math.nan
+    def _require_constant_factor(self, place: int, term: Term, now: tuple[int, float, float]) -> None:
+        """Raises if the factor of a mean has changed with the number of samples, as `0.1 * len(y)` does."""
+        first = samples, count, numbers = self._averages.setdefault((place, term.name), now)
+        if samples != now[0] and math.isclose(now[2] * samples, numbers * now[0]):
+            raise _unclear(term.name)
+        if not math.isnan(count + now[1]) and _is_averaged_twice([first, now]):
+            raise _averaged_twice(term.name)
+        same = samples == now[0] and math.isclose(numbers, now[2])
+        self._averages[place, term.name] = samples, count if first == now else math.nan, numbers if same else math.nan
 
     def _decide(self, term: Term, size: Size) -> Kind:
         """Returns the kind of a term that no trial has classified."""

@@ -1,7 +1,7 @@
 """A training run: the plan, the ranks, and the methods that the training loop calls."""
 
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence, Sized
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -31,20 +31,21 @@ from .gradients import Gradients
 from .hang_monitor import monitor_hangs
 from .initial import broadcast_weights
 from .labels import shifts_labels
-from .loop import Cursor
+from .loop import Cursor, Loop
 from .memory import format_bytes, parameter_bytes
 from .microbatches import split_batch
 from .norm import clip
-from .passes import Passes
+from .passes import Microbatches, Passes
 from .plan import Plan, PlanError
 from .replicas import OutsideParameters
 from .results import gather_results
 from .routing import set_repeating
 from .seed import Seed
 from .shard import Sharder
+from .skipped import Skipped
 from .step import Context, Part, Worker, current_autocast
 from .tree import count_samples, map_tensors
-from .variables import callers
+from .variables import callers, restored
 from .watch import GradientCheck, Parameters, names_of
 from .weighting import Weighting, Weights, no_single_weight
 from .world import agree, expert_mesh, join, make_mesh
@@ -104,9 +105,8 @@ class Run:
         # The active `batches` loop, if any.
         self._loop: object = None
         self._cursors: dict[Any, Cursor] = {}
-        self._stopping = False
+        self._stopping, self._skipped = False, Skipped()
         self._updates = 0
-        self._rates: list[Any] = []
         # The modules of all models, before and after sharding, and the script's other state by its checkpoint name.
         self._sharded = WeakSet[nn.Module]()
         self._found: dict[str, Any] = {}
@@ -131,6 +131,11 @@ class Run:
     def repeated(self) -> bool:
         """With `reproducible`: whether this rank only repeats a microbatch, to take part in the collectives."""
         return self._weighting.microbatch is not None and self._weighting.microbatch[1] < 0
+
+    @property
+    def skipped(self) -> bool:
+        """Whether the latest loop with `checkpoints` was empty, because the run resumes in a later epoch."""
+        return self._skipped.active
 
     @property
     def weight(self) -> float:
@@ -226,7 +231,7 @@ class Run:
         if isinstance(optimizer, InBackward) and worker:
             optimizer.attach(made, names, worker, gradients)
             self._steps_in_backward = True
-        made.register_step_pre_hook(lambda *_: self._finish_gradients(gradients))
+        made.register_step_pre_hook(lambda *_: self._finish_gradients(gradients, checks))
         alike = self.plan.dp == dist.get_world_size() and not self.plan.zero and self.plan.ep == 1
         check = GradientCheck(names, self.device, everywhere=alike)
         parts[-1].register_forward_hook(lambda module, inputs, output: check.output(output))
@@ -270,10 +275,23 @@ class Run:
         epochs       the number of passes over the data set
         checkpoints  a directory or `firefly.checkpoint.Checkpoints`. Without it, a restarted run begins at step 0
         every        steps between checkpoints. The run also saves at the end, and when the job is preempted
-        also         other state to save, by name: tensors, or objects with `state_dict()` and `load_state_dict()`.
+        also         other state to save, by name: tensors, lists, dictionaries, or objects with `state_dict()`.
                      Schedulers, gradient scalers, random generators and copies of weights are saved without it
         loader       arguments of `firefly.data.Batches`: `num_workers`, `collate_fn`, ...
         """
+        return Loop(partial(self._batches, dataset, batch_size, epochs, checkpoints, every, also, loader))
+
+    def _batches(
+        self,
+        dataset: Any,
+        batch_size: int,
+        epochs: int,
+        checkpoints: Any,
+        every: int,
+        also: Mapping[str, Any] | None,
+        loader: dict[str, Any],
+        count_earlier: Callable[[int], None],
+    ) -> Generator[Any, None, None]:
         outer, this = self._loop, object()
         if outer and checkpoints is not None:
             raise ValueError("this run.batches loop is nested; pass `checkpoints` only to the outer loop")
@@ -285,25 +303,27 @@ class Run:
         data = Batches(dataset, batch_size, seed=self.plan.seed, rank=place, ranks=parts, **loader)
         extra = {**(also or {}), **({"reproducible": reproducible.conditions} if reproducible else {})}
         state: dict[str, Any] = {"data": data, **({"also": extra} if extra else {}), **self._state()}
-        if checkpoints is not None:
-            state |= self._unnamed_state(also, [dataset, *loader.values()])
         models = [trained.gradients for trained in self._trained]
         cursor = Cursor() if evaluation else self._cursor(dataset, checkpoints, loader.get("shuffle"))
+        if checkpoints is not None:
+            self._skipped.end()
+            state |= self._unnamed_state(also, [dataset, *loader.values()], cursor)
         checkpointer = None if outer else cursor.resume(data, checkpoints, every, state, not self._steps_in_backward)
         end, before = cursor.end_epoch(epochs, checkpoints is not None), self._updates
-        if checkpoints is not None and (data.epoch, data.position) <= (end, 0):
-            self._found["counters"].restore(self.device)
+        skipped = checkpoints is not None and (data.epoch, data.position) > (end, 0)
+        if checkpoints is not None:
+            self._after_load(also or {}, state.get("also", {}), skipped)
+        count_earlier(0 if reproducible else cursor.loop["batches"])
         self._weighting.collate = _collated(dataset, loader.get("collate_fn"))
-        first_step = cursor.steps
+        if not evaluation:
+            self._weighting.rules.usual_samples = batch_size // parts
+        first_step, checks = cursor.steps, [] if evaluation else [trained.checks for trained in self._trained]
         seed = cursor.seed if checkpointer else self.plan.seed
         try:
             for first, loaded in self._global_batches(data, end, len(place)):
                 before = self._updates
                 for each in () if evaluation else models:
                     each.stepped = False
-                if not evaluation and data.epoch == end - 1 and data._is_at_end():
-                    for model in self._trained:
-                        model.checks.before_last_batch(cursor.steps - first_step + 1)
                 for part, batch in self._parts(data, first, loaded, place, reproducible):
                     self._loop, self.steps, self._part, self._given = this, cursor.steps, replace(part, seed=seed), True
                     self._weighting.begin(batch, len(part.samples), part.weight)
@@ -311,6 +331,8 @@ class Run:
                     divided = self._trained and not evaluation and (self.plan.dp > 1 or reproducible)
                     with self._weighting.following(batch, len(part.samples)) if divided else nullcontext():
                         yield batch
+                for check in checks:
+                    check.after_batch()
                 cursor.advance(data)
                 if checkpoints is not None and before == 0 < self._updates:
                     # A script may create its average at the first step.
@@ -322,8 +344,13 @@ class Run:
             else:
                 cursor.finish(data, end)
             self.steps = cursor.steps
+            for check in checks:
+                check.after_loop(cursor.steps - first_step)
             if checkpointer:
                 checkpointer.finish(cursor.steps, models)
+            # A loop with fewer epochs than that of the saved run only loads the checkpoint, as for an export.
+            if skipped and 0 < end <= cursor.loop["first epoch"]:
+                self._skipped.begin()
         except GeneratorExit:
             if self._updates > before:
                 cursor.advance(data)
@@ -386,7 +413,7 @@ class Run:
         """
         for trained in self._trained:
             if self.last and (model is None or model is trained.model or self.plan.pp > 1):
-                self._finish_gradients(trained.gradients)
+                self._finish_gradients(trained.gradients, trained.checks)
         if self._reproducible:
             return self._reproducible.clip(most)
         parts = self.parts if model is None or self.plan.pp > 1 else [model]
@@ -426,7 +453,8 @@ class Run:
 
         if model is None and len(self._trained) != 1:
             raise RuntimeError("run.save_pretrained needs one model: call run.shard first, or choose one with `model=`")
-        save_pretrained(self._trained[0].model if model is None else model, Path(directory), dtype, max_file_bytes)
+        if not self._skipped.keeps(directory):
+            save_pretrained(self._trained[0].model if model is None else model, Path(directory), dtype, max_file_bytes)
 
     def digest(self) -> str:
         """Returns a hash of all parameters, buffers and optimizer state. All ranks must call it."""
@@ -449,27 +477,41 @@ class Run:
             for name, value in (("model", trained.model), ("optimizer", trained.optimizer))
         }
 
-    def _unnamed_state(self, also: Mapping[str, Any] | None, loading: Sequence[Any]) -> dict[str, Any]:
+    def _unnamed_state(self, also: Mapping[str, Any] | None, loading: Sequence[Any], cursor: Cursor) -> dict[str, Any]:
         """Returns the state that the script need not name, by its names in a checkpoint."""
         from .averages import Averages
         from .counters import Counters
-        from .resume import FoundState, Generators, PendingGradients, RateHistory
+        from .resume import FoundState, Generators, LoopCount, PendingGradients, RateHistory, Switches
 
-        found = FoundState([trained.optimizer for trained in self._trained], also or {})
-        self._rates += [RateHistory(trained.optimizer) for trained in self._trained[len(self._rates) :]]
-        self._found.setdefault("averages", Averages())
+        state = self._found
+        if not state:
+            counters = Counters(self._package)
+            state |= {"found": FoundState(), "averages": Averages(counters), "counters": counters}
+            state["generators"] = Generators()
+        state["found"].find({each.optimizer: names_of(each.parts) for each in self._trained}, also or {})
+        state["counters"].find(is_first=cursor.checkpointer is None)
+        state["generators"].find(loading)
         self._find_averages(also)
-        self._found["counters"] = self._found.get("counters") or Counters(self._package)
-        self._found.setdefault("generators", Generators()).find(loading)
-        state: dict[str, Any] = {"found": found, **self._found}
-        for number, (trained, rates) in enumerate(zip(self._trained, self._rates, strict=True), 1):
-            rates.enforced = also is None and not found.has_scheduler
-            state[_nth("rates", number)] = rates
+        for number, trained in enumerate(self._trained, 1):
+            if _nth("rates", number) not in state:
+                state[_nth("rates", number)] = RateHistory(trained.optimizer)
+                state[_nth("switches", number)] = Switches(trained.parts)
+            state[_nth("rates", number)].enforced = also is None and not state["found"].has_scheduler
             state[_nth("gradients", number)] = PendingGradients(names_of(trained.parts), trained.gradients)
-        return state
+        return state | {"loop": LoopCount(cursor)}
 
     def _find_averages(self, also: Mapping[str, Any] | None) -> None:
-        self._found["averages"].find(self._sharded, [[*names_of(each.parts)] for each in self._trained], also or {})
+        self._found["averages"].find(self._sharded, [each.model for each in self._trained], also or {})
+
+    def _after_load(self, also: Mapping[str, Any], loaded: dict[str, Any], skipped: bool) -> None:
+        from .counters import refill
+
+        if not skipped:
+            self._found["counters"].restore(self.device, [*also.values()])
+        # A load replaces a list or a dictionary, whereas the script goes on to use its own.
+        loaded |= {
+            name: refill(each, loaded[name]) for name, each in also.items() if loaded.get(name, each) is not each
+        }
 
     def _backward(self, trained: Trained, batch: Any, autocast: Context) -> torch.Tensor:
         """Computes the gradients of `step`, and returns its loss."""
@@ -482,14 +524,14 @@ class Run:
             self._part = self._foreign_part(batch)
         self._given = False
         microbatches, weights = self._microbatches(batch)
-        pieces = [size.samples for size in weights.sizes]
-        trained.checks.before_step(batch, pieces, partial(trained.passes.loss, autocast), self._pipeline)
-        trained.gradients.begin()
-        totals = trained.passes.train(microbatches, weights, autocast)
+        pieces, loss_of = [size.samples for size in weights.sizes], partial(trained.passes.loss, autocast)
+        with trained.checks.step(batch, microbatches, pieces, loss_of, self._pipeline) as microbatches:
+            trained.gradients.begin()
+            totals = trained.passes.train(microbatches, weights, autocast)
         trained.gradients.scale(totals.correction)
         return totals.loss if next(trained.model.parameters()).dtype == torch.float64 else totals.loss.float()
 
-    def _microbatches(self, batch: Any) -> tuple[list[tuple[Any, Callable[..., None]]], Weights]:
+    def _microbatches(self, batch: Any) -> tuple[Microbatches, Weights]:
         """Splits this rank's part of a batch. Each microbatch comes with the function that seeds its generators."""
         pieces = self._pipeline.pieces(self._part) if self._pipeline else self._part.microbatches(self.plan.microbatch)
         pairs = list(zip(split_batch(batch, pieces), pieces, strict=True))
@@ -509,7 +551,7 @@ class Run:
         first, self._others = self._others, self._others + sum(sizes)
         return Part(self._rank, self.plan.dp, sum(sizes), self.plan.seed, -1, first, sizes)
 
-    def _finish_gradients(self, gradients: Gradients) -> None:
+    def _finish_gradients(self, gradients: Gradients, checks: EqualityChecks) -> None:
         self._weighting.before_step()
         weights, self._open_weights = self._open_weights, None
         if weights is not None and self._reproducible:
@@ -517,7 +559,7 @@ class Run:
             if (totals := weights.totals(self.device, self._group)) is None:
                 raise no_single_weight("reproducible")
             gradients.scale(totals.correction)
-        gradients.finish()
+        checks.share_change(gradients.finish(checks.has_changed))
 
     def _update_seed(self) -> None:
         self.plan = replace(self.plan, seed=self._seed.update())
@@ -538,16 +580,10 @@ class Run:
         generators = [torch.default_generator]
         if self.device.type != "cpu":
             generators.append(torch.get_device_module(self.device).default_generators[self.device.index])
-        before = [generator.get_state() for generator in generators]
-        position, weighting = (self.steps, self._part, self._given), dict(vars(self._weighting))
-
-        def restore() -> None:
-            self.steps, self._part, self._given = position
-            vars(self._weighting).update(weighting)
-            for generator, state in zip(generators, before, strict=True):
-                generator.set_state(state)
-
-        return restore
+        undo = restored(generators)
+        undo.callback(vars(self._weighting).update, dict(vars(self._weighting)))
+        undo.callback(vars(self).update, steps=self.steps, _part=self._part, _given=self._given)
+        return undo.close
 
     def _cursor(self, dataset: Any, checkpoints: Any, shuffle: bool | None) -> Cursor:
         """Returns the progress of earlier loops. A data set is known by its length, because it may be rebuilt."""

@@ -23,11 +23,13 @@ __all__ = ["complete_numbers", "enable", "from_shard", "sequence_placement"]
 aten = torch.ops.aten
 
 # torch's convolution assumes a sharded image, the result of its `gather` can be used only once, and its mean of a sharded
-# loss ignores uneven label counts.
+# loss ignores uneven label counts. It cannot index with a boolean mask.
 _REPLICATED_OPS = (
     aten.convolution.default,
     aten.convolution_backward.default,
     aten.gather.default,
+    aten.index.Tensor,
+    aten.index_put.default,
     aten.nll_loss_forward.default,
     aten.nll_loss_backward.default,
     aten.nll_loss2d_forward.default,

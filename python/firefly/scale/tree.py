@@ -1,7 +1,7 @@
 """Helpers for the tensors in a model's nested inputs and outputs."""
 
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -17,10 +17,15 @@ __all__ = [
     "local",
     "map_tensors",
     "on_backward",
+    "sampled_checksum",
     "slice_batch",
     "tensors",
     "total_bytes",
+    "whole",
 ]
+
+# So many values of a tensor show whether it has changed.
+_SAMPLED = 64
 
 
 class Flat(list):
@@ -61,6 +66,11 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
+def whole(tensor: Any) -> Any:
+    """Returns all of a tensor. For a DTensor, this is a collective."""
+    return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
+
+
 def total_bytes(tree: Any) -> int:
     """Returns the bytes of all tensors in a tree."""
     return sum(tensor.numel() * tensor.itemsize for tensor in tensors(tree))
@@ -74,7 +84,7 @@ def tensors(tree: Any) -> Iterator[torch.Tensor]:
         # Several checks call this in each step, and the general case is slow.
         for each in tree.values() if type(tree) is dict else tree:
             yield from tensors(each)
-    else:
+    elif tree is not None and type(tree) not in (bool, int, float, str, slice):
         yield from (leaf for leaf in Flat(tree) if isinstance(leaf, torch.Tensor))
 
 
@@ -126,3 +136,15 @@ class ScaledGradient(torch.autograd.Function):
 def checksum(tensor: torch.Tensor) -> int:
     values = local(tensor).detach().to_dense().cpu().flatten().contiguous()
     return zlib.crc32(values.view(torch.uint8).numpy().data) if values.numel() else 0
+
+
+def sampled_checksum(given: Iterable[torch.Tensor]) -> int:
+    """Reads values, because a tensor's version does not count the changes that are made through `.data`."""
+    samples = [
+        # `flatten` would copy a tensor that is not contiguous, which may be the whole data set.
+        values.take(torch.arange(0, values.numel(), values.numel() // _SAMPLED | 1, device=values.device)).float()
+        for values in (local(each.data) for each in given if not torch.nn.parameter.is_lazy(each))
+        if type(values) is torch.Tensor and values.is_floating_point() and values.itemsize > 1
+        if not (values.is_meta or values.is_sparse)
+    ]
+    return checksum(torch.cat([each.to(samples[0].device) for each in samples])) if samples else 0

@@ -14,7 +14,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import permutations
+from traceback import walk_stack
 from typing import Any, NamedTuple
 
 import numpy
@@ -22,6 +24,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from .attributes import ModelState, Values
 from .batch_norm import BatchNorms, microbatch_error
 from .graph import number, row_of
 from .microbatches import select_rows, split_batch
@@ -31,7 +34,7 @@ from .replicas import persistent_buffers
 from .rules import SAME_NOISE, not_equal
 from .terms import Kind, Scalars, Size, find_terms
 from .tree import Flat, count_samples, local, map_tensors, tensors, total_bytes
-from .variables import GENERATORS, find_paths
+from .variables import GENERATORS, GLOBAL_GENERATORS, find_paths, restored
 from .weighting import Weighting
 from .world import gather, restored_generators
 
@@ -75,6 +78,9 @@ class _Result:
     outputs: list[torch.Tensor] = field(default_factory=list)
     changes: dict[str, torch.Tensor] = field(default_factory=dict)
     """What the pass added to buffers."""
+    attributes: Values = field(default_factory=dict)
+    """The plain attributes that the pass changed, with their new values."""
+    is_random: bool = False
     draws: list[float] = field(default_factory=list)
     """What the generators give next. That differs between passes that use random numbers for each sample."""
     states: list[int] = field(default_factory=list)
@@ -94,7 +100,7 @@ class _Verdict(NamedTuple):
 class _Repeatable(Scalars):
     """Replaces the random numbers of a forward pass with constants, and notes whether it computes in 16 bits or less."""
 
-    narrow = False
+    narrow = compiled = False
 
     def __init__(self, noise: float) -> None:
         super().__init__()
@@ -104,6 +110,8 @@ class _Repeatable(Scalars):
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = getattr(function, "__name__", "")
+        if not self.compiled and any(isinstance(each, torch.Tensor) and not each.requires_grad for each in args):
+            self.compiled = any(frame.f_code.co_name == "compile_wrapper" for frame, _ in walk_stack(None))
         if "dropout" in name and args:
             return args[0]
         if kwargs and "dropout_p" in kwargs:
@@ -143,15 +151,18 @@ class Trial:
     ) -> None:
         self._parts, self._plan, self._group, self._device, self._weighting = parts, plan, group, device, weighting
         self.batch_norms = BatchNorms(parts, plan, group)
+        self.state = ModelState(parts)
+        self.has_compiled_code = False
+        """Whether code that `torch.compile` has wrapped takes a tensor without gradients, such as an input."""
         self._narrow = plan.precision != "auto"
         self._runs = 0
-        self._time_first = False
+        self._time_first = self._is_random = False
         self._generators: list[Any] = []
 
     def run(
         self, batch: Any, samples: int, limit: int, forward: Forward, size: Callable[[Any, int], Size], moved: bool
-    ) -> None:
-        """Runs the trial. This is a collective.
+    ) -> bool:
+        """Runs the trial, and returns whether the model draws random numbers other than dropout. This is a collective.
 
         limit  the number of samples whose activations fit into memory
         moved  whether the samples may be the second dimension
@@ -179,6 +190,7 @@ class Trial:
                         rules.classify_compiled(overall)
                 if all(each.conclusive for each in everyone):
                     break
+        return self._is_random
 
     def _verdicts(
         self,
@@ -191,10 +203,12 @@ class Trial:
     ) -> list[_Verdict]:
         """Returns what the ranks have found. `repeat` computes the whole twice, to see whether random numbers remain."""
         skipped = self.batch_norms.skipped = list[str]()
-        verdicts, noise = [], set[int]()
+        verdicts, noise, results = [], set[int](), list[_Result]()
         try:
             for pieces in map_tensors(lambda each: each.to(self._device), splits):
-                results = [self._pass(forward, x, size(x, n), limit, classifies) for x, n in pieces + pieces[:repeat]]
+                results = [
+                    self._pass(forward, x, size(x, n), limit, classifies, {}) for x, n in pieces + pieces[:repeat]
+                ]
                 verdicts.append(self._judge(results[:3], results[-1 if repeat else 0], pieces[0][0]))
                 states = zip(_checksums(self._generators), results[0].states, results[1].states, strict=True)
                 noise |= {before for before, whole, half in states if whole != half}
@@ -206,11 +220,47 @@ class Trial:
             self.batch_norms.skipped = None
         if self._plan.dp > 1 and classifies and any(gather(bool(set.intersection(*gather(noise, self._group))))):
             raise not_equal(SAME_NOISE)
-        everyone = gather((skipped, verdicts))
-        names = [name for theirs, _ in everyone for name in theirs]
-        if names and self.batch_norms.microbatched and not self._plan.reproducible:
-            raise microbatch_error(names[0])
-        return [verdict for _, theirs in everyone for verdict in theirs]
+        whole = results[0] if len(verdicts) == len(splits) else None
+        names, found, changed = zip(*gather((skipped, verdicts, whole and (bool(whole.attributes), whole.is_random))))
+        if any(names) and self.batch_norms.microbatched and not self._plan.reproducible:
+            raise microbatch_error(next(filter(None, names))[0])
+        everyone = [verdict for theirs in found for verdict in theirs]
+        self._is_random = any(is_random for _, is_random in filter(None, changed))
+        if all(changed) and any(attributes for attributes, _ in changed):
+            piece, samples = pieces[0]
+            compute = partial(self._pass, forward, piece, size(piece, samples), limit, False)
+            everyone.append(_Verdict(True, {}, None, self._state_problem(results[:3], compute)))
+        return everyone
+
+    def _state_problem(self, results: list[_Result], compute: Callable[[Values], _Result]) -> str | None:
+        """Returns which attributes differ between the ranks or microbatches, if the result depends on them."""
+        whole, plan = results[0], self._plan
+        self.batch_norms.skipped = []
+        try:
+            # These plans run a module in the middle of another microbatch, or in a loop of the script.
+            rewinds = not (plan.pp > 1 or plan.recompute or plan.reproducible)
+            second, again = compute(whole.attributes), compute({})
+            changes = [each.attributes for each in results]
+            suspects = self.state.suspects(changes, second.attributes, self.batch_norms.microbatched, rewinds)
+            far = None
+            # The model may index a table with its counter. Other stages of a pipeline would wait, however.
+            with suppress(*[] if plan.pp > 1 else [ArithmeticError, LookupError, RuntimeError, ValueError]):
+                far = compute(suspects)
+        finally:
+            self.batch_norms.skipped = None
+        differs = _is_same(whole, again, self._tolerance) and not (far and _is_same(whole, far, self._tolerance))
+        everyone = gather((differs, [f"{type(module).__name__}.{key}" for module, key in suspects]))
+        names = sorted({name for _, theirs in everyone for name in theirs})
+        if not names or not any(theirs for theirs, _ in everyone):
+            return None
+        return (
+            f"each forward pass changes {' and '.join(names)}, on which the result depends (set it in the training loop "
+            "instead, as from run.steps or run.gather)"
+        )
+
+    @property
+    def _tolerance(self) -> float:
+        return 3e-2 if self._narrow else 1e-4 if self._device.type == "cpu" else 2e-3
 
     def _attempts(self, batch: Any, samples: int, limit: int, copies: bool, moved: bool) -> list[bytes]:
         """Returns several ways to take a few samples and their halves. A problem counts only if all of them show it.
@@ -218,9 +268,10 @@ class Trial:
         One alone could mislead, because rounding may send a token to another expert."""
         shape = next((each.shape for each in tensors(batch) if each.ndim), torch.Size())
         second = samples > 1 and shape[1:2] == (samples,)
-        self._time_first |= second and shape[0] % samples > 0
+        # After the first batches, the loop's operations on integers are no longer followed.
+        self._time_first |= second and (moved or shape[0] % samples > 0)
         if second and shape[0] == samples:
-            dims = [0, 1] if moved or self._time_first else [0]
+            dims = [0, 1] if self._time_first else [0]
         else:
             dims = [int(second and moved)]
         attempts = []
@@ -229,8 +280,8 @@ class Trial:
             for sample in [(self._runs + at) % samples for at in range(2)] if copies else [None]:
                 with suppress(PlanError, pickle.PicklingError, TypeError, AttributeError):
                     if splits := self._splits(_transposed(batch, swapped), samples, limit, sample):
-                        restored = [[(_transposed(piece, swapped), n) for piece, n in each] for each in splits]
-                        attempts.append(pickle.dumps(map_tensors(_on_host, restored)))
+                        back = [[(_transposed(piece, swapped), n) for piece, n in each] for each in splits]
+                        attempts.append(pickle.dumps(map_tensors(_on_host, back)))
         return attempts
 
     def _splits(self, batch: Any, samples: int, limit: int, copied: int | None) -> list[Pieces]:
@@ -238,8 +289,7 @@ class Trial:
 
         copied  the sample whose copies are to be one half. It is each half in turn, because the larger has the median
         """
-        # A pipeline remembers the results of each shape, which may have been computed without gradients.
-        number = min(samples, max(limit, _MIN_SAMPLES if self._plan.pp == 1 else 2), _MAX_SAMPLES)
+        number = min(samples, max(limit, _MIN_SAMPLES), _MAX_SAMPLES)
         # Unequal halves reveal wrong counts, but some models cannot take a single sample.
         first = max((number - 1) // 2, min(number // 2, 2))
         if samples == 1 and all(len(each) == 1 for each in tensors(batch) if each.ndim):
@@ -300,9 +350,9 @@ class Trial:
             return None
         return [map_tensors(lambda tensor, new=piece: new[places[id(tensor)]], batch) for piece in pieces]  # type: ignore[misc]
 
-    def _pass(self, forward: Forward, piece: Any, size: Size, limit: int, classifies: bool) -> _Result:
+    def _pass(self, forward: Forward, piece: Any, size: Size, limit: int, classifies: bool, given: Values) -> _Result:
         # Each trial takes other branches in a model that mixes samples only with some probability.
-        mode, result = _Repeatable(0.1 + (0.525 + 0.3 * (self._runs - 1)) % 0.8), _Result(size)
+        mode, result = _Repeatable(0.01 + (0.615 + 0.374 * (self._runs - 1)) % 0.98), _Result(size)
 
         @contextmanager
         def context() -> Iterator[None]:
@@ -315,9 +365,12 @@ class Trial:
             numpy.random.seed(self._runs)
             for part in self._parts:
                 disable_randomness(part)
+            attributes, unused = self.state.begin(given), _checksums(GLOBAL_GENERATORS)
             with warnings.catch_warnings(), torch.compiler.set_stance("force_eager"):
                 warnings.simplefilter("ignore")
                 output = forward(map_tensors(torch.clone, piece), context)
+            result.attributes = self.state.changes(attributes)
+            result.is_random = bool(mode.replaced) or _checksums(GLOBAL_GENERATORS) != unused
             drawn = (float(torch.rand((), device=each)) for each in ("cpu", self._device))
             result.states = _checksums(self._generators)
             used = (x for each, x in zip(self._generators, result.states, strict=True) if each not in mode.replaced)
@@ -327,6 +380,7 @@ class Trial:
                 if old is not None and old.shape == now.shape and not now.is_complex() and not torch.equal(now, old):
                     result.changes[name] = (now.double() - old.double()).nan_to_num()
         self._narrow |= mode.narrow
+        self.has_compiled_code |= mode.compiled
         for tensor in (each for each in tensors(output) if each.grad_fn):
             if tensor.ndim:
                 result.outputs.append(tensor.detach())
@@ -349,8 +403,7 @@ class Trial:
         return result
 
     def _judge(self, results: list[_Result], again: _Result, batch: Any) -> _Verdict:
-        whole, first, second = results
-        tolerance = 3e-2 if self._narrow else 1e-4 if self._device.type == "cpu" else 2e-3
+        (whole, first, second), tolerance = results, self._tolerance
         problem = None if self._plan.reproducible else self._buffer_problem(results, tolerance)
         repeatable = whole.draws == first.draws == second.draws
         sizes = [each.size.samples for each in results]
@@ -445,6 +498,11 @@ def _checksums(generators: Sequence[Any]) -> list[int]:
     return [zlib.crc32(pickle.dumps(GENERATORS[type(each)][0](each))) for each in generators]
 
 
+def _is_same(one: _Result, other: _Result, tolerance: float) -> bool:
+    pairs = zip([torch.tensor(one.losses), *one.outputs], [torch.tensor(other.losses), *other.outputs], strict=False)
+    return all(_close(*each, tolerance) for each in pairs)
+
+
 def _on_host(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.detach().to("cpu", copy=True).contiguous()
 
@@ -537,16 +595,10 @@ def _preserved(
     values = [value for _, held in holders for value in held.values()]
     lists = [(value, list(value)) for value in values if type(value) is list]
     buffers = SavedBuffers(parts)
-    generators = random.getstate(), numpy.random.get_state()
-    states = [(each, GENERATORS[type(each)][0](each)) for each in own]
     try:
-        with restored_generators(device):
+        with restored_generators(device), restored([*GLOBAL_GENERATORS, *own]):
             yield {name: buffers.values[buffer] for name, buffer in persistent_buffers(parts)}
     finally:
-        random.setstate(generators[0])
-        numpy.random.set_state(generators[1])
-        for each, state in states:
-            GENERATORS[type(each)][1](each, state)
         for holder, held in holders:
             holder.update(held)
         for value, items in lists:

@@ -3,10 +3,11 @@
 import inspect
 import random
 import sys
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from operator import methodcaller
 from types import FrameType, ModuleType
-from typing import Any
+from typing import Any, cast
 
 import numpy
 import torch
@@ -17,6 +18,7 @@ from .ddp import inner
 
 __all__ = [
     "GENERATORS",
+    "GLOBAL_GENERATORS",
     "MAX_DEPTH",
     "Path",
     "attributes",
@@ -27,6 +29,7 @@ __all__ = [
     "items_of",
     "locals_of",
     "name_of",
+    "restored",
     "unique",
     "value_at",
 ]
@@ -43,9 +46,19 @@ GENERATORS: dict[type, tuple[Callable[[Any], Any], Callable[[Any, Any], Any]]] =
     ),
     torch.Generator: (lambda each: each.get_state().numpy(), lambda each, state: each.set_state(torch.tensor(state))),
 }
+GLOBAL_GENERATORS = [cast(Any, each).__self__ for each in (random.getstate, numpy.random.get_state)]
 
 Path = tuple[Any, ...]
 """A variable's name, and the attributes or items that lead from it to an object."""
+
+
+def restored(generators: Iterable[Any]) -> ExitStack:
+    """Returns a context after which the generators have their current states again."""
+    undo = ExitStack()
+    for each in generators:
+        get_state, set_state = GENERATORS[type(each)]
+        undo.callback(set_state, each, get_state(each))
+    return undo
 
 
 def find_objects(wanted: Callable[[Any], bool]) -> Iterator[Any]:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial, wraps
+from itertools import chain
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -248,7 +249,8 @@ class Weighting:
             problems, noise, observed = zip(*gather(mine, self._group), strict=True)
             problems += tuple(map(RepeatedWeights().problem, observed))
             problem, self.mixing.noise = next(filter(None, problems), None), None
-            if not problem and len(noise) > 1 and set.intersection(*noise):
+            # At least half of the ranks have the same number of samples.
+            if not problem and max(Counter(chain(*noise)).values(), default=0) >= max(2, len(noise) / 2):
                 problem = SAME_NOISE
         if problem:
             raise not_equal(problem)
