@@ -67,7 +67,7 @@ def routes(settings: Settings) -> Measurement:
     groups: dict[str, Any] = {}
     os.environ["FIREFLY_NCCL_MIN_BYTES"] = "1"
     for route in ("nccl", "ffreduce"):
-        os.environ["FIREFLY_NCCL"] = route  # a communicator reads it when NCCL creates it
+        os.environ["FIREFLY_NCCL"] = route  # a communicator reads it at its first collective
         groups[route] = dist.new_group()
         dist.all_reduce(torch.zeros(1, device="cuda"), group=groups[route])
     width = min(4096, max(8, settings.max_bytes >> 16))

@@ -163,6 +163,8 @@ def _run_check(task: _Task) -> Outcome:
         host = socket.gethostname()
         node = os.environ.get("FIREFLY_NODE_ID") or host
         return {"host": host, "node": node, "device": device, "name": properties.name, "uuid": str(properties.uuid)}
+    if task.check == "routes":
+        os.environ["FIREFLY_NCCL"] = "ffreduce"  # a group that is split from an unrouted one is never routed
     host, port, prefix = task.store
     # Shorter than the time limit, so that the backend can name the missing rank first.
     timeout = timedelta(seconds=task.time_limit * 0.75)

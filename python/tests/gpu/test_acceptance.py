@@ -24,11 +24,12 @@ def accept(directory, *arguments, launcher=(), **variables):
 
 
 def test_one_node_passes_and_reports_no_speed_of_the_stand_in(tmp_path):
-    result, report = accept(tmp_path, "--ranks", "2", "all_reduce", "killed_rank", FIREFLY_INSTALL_AS="nccl")
+    result, report = accept(tmp_path, "--ranks", "2", "all_reduce", "killed_rank", "routes", FIREFLY_INSTALL_AS="nccl")
     assert result.returncode == 0 and report["passed"], result.stdout
     assert report["checks"] == {
         "all_reduce": {"passed": True, "ffreduce": {}, "nccl": {}},
         "killed_rank": {"passed": True, "ffreduce": {}},
+        "routes": {"passed": True, "nccl": {"transport": "shm"}},
     }
     assert [rank["device"] for rank in report["ranks"]] == [0, 1] and " ms" not in result.stdout
 
@@ -44,7 +45,7 @@ def test_all_checks_pass_under_torchrun(tmp_path):
     ]
     result, report = accept(tmp_path, launcher=[*launcher, "--local-addr=127.0.0.1"])
     assert result.returncode == 0 and report["passed"], result.stdout
-    assert list(report["checks"]) == list(CHECKS) and report["checks"]["routes"]["nccl"]["transport"] == "shm"
+    assert list(report["checks"]) == list(CHECKS)
     assert {name for name, check in report["checks"].items() if "nccl" not in check} == FFREDUCE_ONLY
 
 
