@@ -9,7 +9,7 @@
 #include "preload.h"
 #include <signal.h>
 
-WEAK int Py_IsInitialized(void), Py_BytesMain(int, char **), PyImport_AppendInittab(const char *, void *(*)(void));
+WEAK int Py_BytesMain(int, char **), PyImport_AppendInittab(const char *, void *(*)(void));
 WEAK void *PyRun_StringFlags(const char *, int, void *, void *, void *), *Py_BuildValue(const char *, ...);
 // Bash exports the commands of its traps. The values 0 and 1 mean that a signal has its default action, or is ignored.
 WEAK extern char *trap_list[];

@@ -19,6 +19,7 @@ WEAK long syscall(long, ...);
 WEAK unsigned long getauxval(unsigned long);
 WEAK unsigned sleep(unsigned);
 WEAK void *dlsym(void *, const char *), *malloc(size_t), _exit(int);
+WEAK int Py_IsInitialized(void);
 WEAK int fork(void), waitpid(int, int *, int), sigaction(int, const struct sigaction *, struct sigaction *);
 
 // The rest of the first variable that starts with `prefix`.

@@ -50,8 +50,12 @@ fn excess(limit: &str) -> io::Error {
 /// Adds the entries that were not copied into a snapshot. As in a shared directory, the newest of one name counts.
 fn find_outputs(snapshot: &Path, outputs: &mut Outputs) -> io::Result<()> {
     let record: Record = match fs::read(snapshot.with_extension("json")) {
-        // The record is removed with the copied files.
-        Err(error) if error.kind() == ErrorKind::NotFound => Record::default(),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return Err(io::Error::other(
+                "its job has been forgotten, so its output cannot be told from its code; copy the output into the \
+                 working directory, and submit again",
+            ));
+        }
         read => serde_json::from_slice(&read?)?,
     };
     let mut dirs = vec![PathBuf::new()];

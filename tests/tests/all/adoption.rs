@@ -92,6 +92,9 @@ fn the_scheduler_works_on_a_shared_directory_and_gets_fs3_later() {
     .ok();
     let started = site.dir.path().join("code/data/started");
     eventually("the job runs", || fs::remove_file(&started).is_ok());
+    let chain = "mkdir chain; cd chain; echo stale > result; job=$(ff job submit --snapshot sh -c 'echo fresh > result')
+        ff run --snapshot --after $job cat result";
+    assert_eq!(site.admin(chain).ok(), "fresh\n");
 
     site.admin("ff init --add cluster 127.0.0.1 --only fs3").ok();
     drop(machine);

@@ -239,10 +239,11 @@ fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
     let (cluster, mount) = mounted_cluster();
     // Each job's first attempt waits for an edit and fails. A later one prints its version.
     let project = "echo 'V = 1' > model.py; echo 'a: 1' > run.yaml; echo 'import model' > unused.py
-        echo 'V=1' > task1.sh; echo {} > ds_1.json
-        echo 'n=1; bash task$n.sh || true; /bin/true --deepspeed ds_$n.json
-              cp run.yaml state.yaml; echo $FIREFLY_EPOCH >> state.yaml' > inner.sh
+        echo '. ./vars' > task1.sh; touch vars hydra.yaml log.yaml state.yaml; echo {} > ds_1.json
+        echo 'n=1; bash task$n.sh || true; python3 -Sc 0 --deepspeed ds_$n.json
+              echo $FIREFLY_EPOCH > new; cp new state.yaml' > inner.sh
         echo 'import model, sys; sys.path.append(\"cache\"); import generated; print(model.V)' > train.py
+        echo 'open(\"hydra.yaml\"); print(open(\"log.yaml\").read(), file=open(\"log.yaml\", \"a\"))' >> train.py
         echo '[ -e cache ] || { mkdir cache; touch cache/generated.py; } ; python3 train.py; . ./inner.sh
               [ $FIREFLY_EPOCH != 1 ] || { touch started; until [ -e go ]; do sleep 0.05; done; exit 1; }' > run.sh";
     let cases = [
@@ -253,6 +254,8 @@ fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
         ("script", "", "cp run.sh new; echo >> new; touch -r run.sh new; mv new run.sh", Some("run.sh")),
         ("nested", "", "echo >> inner.sh", Some("inner.sh")),
         ("computed", "", "echo >> task1.sh", Some("task1.sh")),
+        ("sourced", "", "echo >> vars", Some("vars")),
+        ("opened", "", "echo >> hydra.yaml", Some("hydra.yaml")),
         ("json", "", "echo >> ds_1.json", Some("ds_1.json")),
         ("same", "", "chmod +x *; touch *.py *.sh *.yaml; cp model.py new; mv new model.py", None),
         ("settings", "", "echo 'a: 2' > run.yaml", Some("run.yaml")),
@@ -278,7 +281,7 @@ fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
             });
         }
     });
-    let versions = "ff job requeue module >&2; ff job wait module >&2; ff job logs module | grep -v ^ff:";
+    let versions = "ff job requeue module >&2; ff job wait module >&2; ff job logs module | grep ^[0-9]";
     assert_eq!(script(&cluster, &mount, versions).ok(), "1\n22\n");
     // Each attempt gets a new copy of the probe, which lies below this working directory.
     let probe = "ff run -w / --max-restarts 1 sh -c 'python3 -c \"import importlib.util as u, sys
