@@ -152,6 +152,8 @@ pub struct AgentConfig {
     pub slots: Option<u32>,
     /// Pool of nodes of one kind that the node belongs to; may be empty.
     pub group: String,
+    /// The features that jobs can require of the node.
+    pub labels: Vec<String>,
     /// Where the node stands in the network's tree; unknown levels are empty.
     pub place: Place,
     /// Command that runs a shim; it gets `--dir DIR` appended. Empty: this program with the
@@ -185,6 +187,7 @@ impl AgentConfig {
             secret,
             slots: None,
             group: String::new(),
+            labels: Vec::new(),
             place: Place::default(),
             shim_command: Vec::new(),
             limits: JobLimits::default(),

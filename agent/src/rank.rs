@@ -219,7 +219,7 @@ impl Ranks {
     }
 
     /// Updates the GPU inventory, and returns the number and the type of its devices.
-    pub(crate) fn refresh_gpus(&mut self) -> (u32, String) {
+    pub(crate) fn refresh_gpus(&mut self) -> (u32, String, u32) {
         self.gpus.refresh(&self.pulse.gpus, &self.pulse.checks, self.any_runs());
         self.pulse.unavailable.set(Feature::GpuIsolation, self.gpus.isolation_obstacle());
         self.gpus.summary()

@@ -72,6 +72,8 @@ pub(crate) async fn attach(
         memory_bytes: ranks.enforcer.memory_bytes(),
         gpus: gpus.0,
         gpu_type: gpus.1.clone(),
+        gpu_memory_bytes: u64::from(gpus.2) << 30,
+        labels: config.labels.clone(),
         incarnation: host.incarnation,
         running: ranks.inventory(),
         slots: config.slots.unwrap_or(host.cores),

@@ -38,12 +38,25 @@ pub(crate) struct Gpu {
     pub(crate) numa_node: Option<u32>,
 }
 
+impl Gpu {
+    /// Rounded, because the used and the free MiB do not always have the same sum.
+    pub(crate) fn memory_gib(&self) -> Option<u32> {
+        Some(((self.readings[2]? + self.readings[3]?) / 1024.0).round() as u32)
+    }
+}
+
 /// A partition of a GPU in Multi-Instance GPU mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MigInstance {
     pub(crate) uuid: String,
     /// For example `1g.10gb`.
     pub(crate) profile: String,
+}
+
+impl MigInstance {
+    pub(crate) fn memory_gib(&self) -> Option<u32> {
+        self.profile.rsplit_once("gb")?.0.rsplit('.').next()?.parse().ok()
+    }
 }
 
 /// The result of one query.

@@ -19,6 +19,8 @@ pub(crate) struct Device {
     pub(crate) id: String,
     /// The model name or the MIG profile. Empty if unknown.
     pub(crate) model: String,
+    /// 0 if it is unknown.
+    pub(crate) memory_gib: u32,
     /// The device minor of the physical GPU.
     pub(crate) minor: Option<u32>,
     pub(crate) numa_node: Option<u32>,
@@ -65,11 +67,12 @@ impl Inventory {
         }
     }
 
-    /// The number of devices, and their model if all have the same one.
-    pub(crate) fn summary(&self) -> (u32, String) {
+    /// The number of devices, their model if all have the same one, and the GiB of the smallest.
+    pub(crate) fn summary(&self) -> (u32, String, u32) {
         let models: BTreeSet<&str> = self.devices.iter().map(|device| device.model.as_str()).collect();
         let model = models.first().filter(|_| models.len() == 1).copied().unwrap_or_default();
-        (u32::try_from(self.devices.len()).unwrap_or(u32::MAX), model.to_owned())
+        let memory_gib = self.devices.iter().map(|device| device.memory_gib).min().unwrap_or(0);
+        (u32::try_from(self.devices.len()).unwrap_or(u32::MAX), model.to_owned(), memory_gib)
     }
 
     /// Resolves the positions that the scheduler has assigned to a job.
@@ -122,15 +125,18 @@ pub(crate) fn cuda_indices(
 }
 
 fn devices(gpu: &Gpu) -> Vec<Device> {
-    let device = |id: &str, model: &str| Device {
+    let device = |id: &str, model: &str, memory_gib: Option<u32>| Device {
         id: id.to_owned(),
         model: model.to_owned(),
+        memory_gib: memory_gib.unwrap_or(0),
         minor: gpu.minor,
         numa_node: gpu.numa_node,
     };
     match &gpu.instances {
-        Some(instances) => instances.iter().map(|mig| device(&mig.uuid, &mig.profile)).collect(),
-        None => vec![device(&gpu.uuid, &gpu.name)],
+        Some(instances) => {
+            instances.iter().map(|mig| device(&mig.uuid, &mig.profile, mig.memory_gib())).collect()
+        }
+        None => vec![device(&gpu.uuid, &gpu.name, gpu.memory_gib())],
     }
 }
 
@@ -253,9 +259,12 @@ mod tests {
         let unpartitioned = Gpu { instances: Some(Vec::new()), ..gpu(1) };
         let mut inventory = Inventory::default();
         inventory.update(&Survey::Listed(vec![split.clone(), unpartitioned]), false);
-        assert_eq!((ids(&inventory), inventory.summary()), (vec!["MIG-a", "MIG-b"], (2, "3g.40gb".into())));
+        assert_eq!(
+            (ids(&inventory), inventory.summary()),
+            (vec!["MIG-a", "MIG-b"], (2, "3g.40gb".into(), 40))
+        );
         inventory.update(&Survey::Listed(vec![split, gpu(1)]), false);
-        assert_eq!((inventory.summary(), inventory.max_gpus), ((3, String::new()), 2));
+        assert_eq!((inventory.summary(), inventory.max_gpus), ((3, String::new(), 0), 2));
     }
 
     #[test]

@@ -49,8 +49,8 @@ impl GpuTracker {
         self.inventory.expected(self.configured)
     }
 
-    /// The number and the type of the devices, for the scheduler.
-    pub(crate) fn summary(&self) -> (u32, String) {
+    /// See [`Inventory::summary`].
+    pub(crate) fn summary(&self) -> (u32, String, u32) {
         self.inventory.summary()
     }
 

@@ -86,6 +86,10 @@ async fn a_rank_prefers_the_memory_of_its_gpus_numa_node_unless_disabled() {
     {
         let cluster = cluster(1, settings).await;
         let spec = job(1, "head -n 1 /proc/self/numa_maps | cut -d ' ' -f 2");
-        assert_eq!(output(&cluster, wire::JobSpec { gpu_type: "h100".into(), ..spec }).await, policy);
+        assert_eq!(
+            output(&cluster, wire::JobSpec { hardware: format!("h100&gpumem:{}", 80_u64 << 30), ..spec })
+                .await,
+            policy
+        );
     }
 }

@@ -186,7 +186,8 @@ async fn steer(command: Steer, global: &Global) -> Result<()> {
         return Ok(());
     }
     let mut shown = table(&[
-        "node", "state", "group", "topology", "host", "slots", "cores", "memory", "gpus", "jobs", "reason",
+        "node", "state", "group", "topology", "host", "slots", "cores", "memory", "gpus", "features", "jobs",
+        "reason",
     ]);
     for node in &nodes {
         let jobs: Vec<String> = node.jobs.iter().map(|j| JobId(*j).to_string()).collect();
@@ -200,6 +201,7 @@ async fn steer(command: Steer, global: &Global) -> Result<()> {
             node.cores.to_string(),
             ByteSize(node.memory_bytes).to_string(),
             format!("{}/{}", node.gpus_used, node.gpus),
+            features(node),
             jobs.join(" "),
             reason(node),
         ]);
@@ -302,6 +304,13 @@ fn place(node: &Node) -> String {
     levels[..known].iter().map(|l| l.as_str()).collect::<Vec<_>>().join("/")
 }
 
+/// What jobs can select the node by.
+fn features(node: &Node) -> String {
+    let memory = (node.gpu_memory_bytes > 0).then(|| ByteSize(node.gpu_memory_bytes).to_string());
+    let all = [node.gpu_type.clone()].into_iter().chain(memory).chain(node.labels.iter().cloned());
+    Vec::from_iter(all.filter(|name| !name.is_empty())).join(", ")
+}
+
 fn reason(node: &Node) -> String {
     if node.state == "lost" {
         return format!("no heartbeat for {}", duration(Duration::from_millis(node.silent_ms)));
@@ -329,6 +338,8 @@ fn to_json(node: &Node) -> serde_json::Value {
         "gpus": node.gpus,
         "gpus_used": node.gpus_used,
         "gpu_type": node.gpu_type,
+        "gpu_memory_bytes": node.gpu_memory_bytes,
+        "labels": node.labels,
         "group": node.group,
         "zone": node.zone,
         "spine": node.spine,

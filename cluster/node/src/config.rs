@@ -237,6 +237,9 @@ pub struct AgentSection {
     /// Node group (like a Slurm partition), which jobs select with `--group`. Default: the unnamed group.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub group: String,
+    /// Features of the node, such as `["ib", "nvme"]`, which jobs require with `--constraint`. Default: none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub labels: Vec<String>,
     /// Network zone of the node, the top level of the topology. The scheduler places a job's nodes close together by
     /// zone, spine and leaf. Default: unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -359,6 +362,7 @@ impl NodeConfig {
             address: address.to_owned(),
             slots,
             group: String::new(),
+            labels: Vec::new(),
             zone: String::new(),
             spine: String::new(),
             leaf: String::new(),

@@ -235,6 +235,7 @@ impl Node {
             Fabric::shared().options().trusted_networks.iter().map(ToString::to_string).collect();
         config.slots = section.slots;
         config.group = section.group;
+        config.labels = section.labels;
         (config.limits, config.checks) = (section.limits, section.checks);
         config.mount_source = format!("{SOURCE_PREFIX}{}", self.cluster);
         config.cluster_dir.clone_from(&self.cluster_dir);

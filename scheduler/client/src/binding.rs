@@ -6,6 +6,7 @@
 use crate::{Array, Nodes, Predecessor};
 use firefly_proto::scheduler::{JobSpec, Pin};
 use firefly_types::{ByteSize, Span, job_array};
+use scheduler_core::{Constraint, Hardware};
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 use toml::Value;
@@ -115,6 +116,33 @@ pub(crate) mod bytes {
     pub(crate) fn export(field: &u64) -> Option<Value> {
         (*field > 0).then(|| ByteSize(*field).exact().into())
     }
+}
+
+/// Declares the bindings of the options that each set one part of the job's [`Hardware`].
+macro_rules! hardware_bindings {
+    ($($name:ident: $part:ident = |$option:ident: $type:ty| $stored:expr, $exported:expr;)*) => {$(
+        pub(crate) mod $name {
+            use super::*;
+
+            pub(crate) fn store($option: &$type, field: &mut String) {
+                *field = Hardware { $part: $stored, ..field.clone().into() }.into();
+            }
+
+            pub(crate) fn export(field: &str) -> Option<Value> {
+                let Hardware { $part, .. } = field.to_owned().into();
+                $exported
+            }
+        }
+    )*};
+}
+
+hardware_bindings! {
+    gpu_types: gpu_types = |list: Option<String>| list.iter().flat_map(|list| list.split(',')).map(Into::into).collect(),
+        plain::export(&gpu_types.join(","));
+    gpu_memory: gpu_memory_bytes = |size: Option<ByteSize>| size.map_or(0, |size| size.0), bytes::export(&gpu_memory_bytes);
+    mixed_gpus: is_mixed = |flag: bool| *flag, plain::export(&is_mixed);
+    constraint: constraint = |given: Option<Constraint>| given.clone().unwrap_or_default(),
+        plain::export(&constraint.to_string());
 }
 
 pub(crate) mod millis {

@@ -69,9 +69,21 @@ pub struct SpecArgs {
     )]
     pub gpus: u32 => plain(gpus_per_node),
 
-    /// Run only on nodes with this GPU model or MIG profile, such as h100 or 1g.10gb
-    #[arg(long, value_name = "TYPE", help_heading = "Resources")]
-    pub gpu_type: Option<String> => optional(gpu_type),
+    /// Run only on nodes with one of these GPU models or MIG profiles, such as a100,h100 or 1g.10gb
+    #[arg(long, value_name = "TYPES", help_heading = "Resources")]
+    pub gpu_type: Option<String> => gpu_types(hardware),
+
+    /// Run only on GPUs with at least this much memory, for example 40GiB
+    #[arg(long, value_name = "SIZE", help_heading = "Resources")]
+    pub gpu_memory: Option<ByteSize> => gpu_memory(hardware),
+
+    /// Allow different GPU models on the job's nodes
+    #[arg(long, help_heading = "Resources")]
+    pub mixed_gpus: bool => mixed_gpus(hardware),
+
+    /// Run only on nodes with these labels or GPU models, for example 'ib&(a100|h100)'
+    #[arg(long, value_name = "FEATURES", help_heading = "Resources")]
+    pub constraint: Option<scheduler_core::Constraint> => constraint(hardware),
 
     /// CPU cores on each node
     #[arg(
@@ -602,7 +614,7 @@ mod tests {
     #[test]
     fn every_wish_reaches_the_wire() {
         let got = spec(
-            "-n 4 -p high -g a100 --gpus 8 --gpu-type a100 --cores 16 --memory 64GiB --tmp 1TiB --exclusive --one-zone \
+            "-n 4 -p high -g a100 --gpus 8 --gpu-type a100,h100 --gpu-memory 1KiB --constraint ib --mixed-gpus --cores 16 --memory 64GiB --tmp 1TiB --exclusive --one-zone \
              --suspendable=2m --time-limit 1.5h --progress-timeout 90s --expect 1h --after j3 --after 4:end --after nightly --array 100%10 \
              --rank -2 --hold --on n1,n2 --not-on n3",
         )
@@ -618,7 +630,7 @@ mod tests {
             priority: 30,
             group: "a100".into(),
             gpus_per_node: 8,
-            gpu_type: "a100".into(),
+            hardware: "a100|h100&gpumem:1024&(ib)&mixed-gpus".into(),
             cores_per_node: 16,
             memory_per_node_bytes: 64 << 30,
             tmp_per_node_bytes: 1 << 40,

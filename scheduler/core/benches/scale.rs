@@ -57,6 +57,8 @@ fn info(id: u32, nodes: u32) -> NodeInfo {
         machine: String::new(),
         gpus: GPUS,
         gpu_type: String::new(),
+        gpu_memory_bytes: 0,
+        labels: Vec::new(),
         group: if id < nodes / 5 { "b" } else { "a" }.into(),
         place: Place {
             zone: format!("zone{}", id % 2),

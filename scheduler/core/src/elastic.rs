@@ -26,7 +26,7 @@ use crate::state::{Core, Out, planted, reached};
 use crate::time::{HOUR_MS, Now};
 use crate::timers::Timer;
 use firefly_types::{AttemptEpoch, JobId, Nanos, NodeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Maximum time that a startable job waits for nodes that are being released.
@@ -181,10 +181,15 @@ impl Core {
 
     /// The number of nodes that a new attempt would get: the job's own, plus idle unreserved nodes.
     fn attainable_nodes(&self, job: &Job, now: Now) -> usize {
-        let (Some(attempt), Ok((avoid, span))) = (job.attempt(), self.span(job, now)) else { return 0 };
+        let spans = self.spans(job, now).into_iter();
+        spans.map(|(avoid, span)| self.attainable_within(job, &avoid, span)).max().unwrap_or(0)
+    }
+
+    fn attainable_within(&self, job: &Job, avoid: &BTreeSet<NodeId>, span: Span) -> usize {
+        let Some(attempt) = job.attempt() else { return 0 };
         let (group, each) = (job.spec.group.as_str(), job.spec.request());
         let reach = Kept::Open;
-        let mut places = self.capacity.idle_places(group, &each, reach, &avoid);
+        let mut places = self.capacity.idle_places(group, &each, reach, avoid);
         let own: Vec<NodeId> =
             attempt.seats_held().map(|seat| seat.node).filter(|n| !avoid.contains(n)).collect();
         let all: Vec<NodeId> = own.iter().chain(places.values().flatten()).copied().collect();

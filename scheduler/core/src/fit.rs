@@ -10,6 +10,7 @@ use crate::quota::{Held, Owner, held_by_seat, least_held};
 use crate::state::{Core, planted};
 use crate::time::Now;
 use firefly_types::{JobId, NodeId};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Why a job does not start.
@@ -100,40 +101,53 @@ impl Core {
         now: Now,
     ) -> Result<Vec<NodeId>, Block> {
         self.own_limits(job, filling)?;
-        let spec = &job.spec;
-        let lends = self.lends(filling);
-        let owner = Owner::of(job);
-        let (group, each) = (spec.group.as_str(), spec.request());
-        let (avoid, span) = self.span(job, now)?;
-        if span == Span::Crossing && self.crossing_full(job.id) {
+        let spans = self.spans(job, now);
+        if spans.first().ok_or(Block::TooLarge)?.1 == Span::Crossing && self.crossing_full(job.id) {
             return Err(Block::CrossZone);
         }
         // Open nodes first; those that somebody waits for only if need be.
         let mut block = Block::NoRoom;
         for kept in Kept::ALL.into_iter().take_while(|k| *k <= kept) {
-            let mut most = spec.largest() as usize;
-            loop {
-                match self.choose_within(job, group, &each, kept, &avoid, span, filling, most) {
-                    Ok(nodes)
-                        if lends || self.quota_allows(job.id, &owner, self.held_on(job, nodes.iter())) =>
-                    {
-                        return Ok(nodes);
-                    }
-                    // An elastic job may have taken more than its owner may hold.
-                    Ok(nodes) => match self.within_quota(job, nodes.iter()) {
-                        fewer if fewer >= spec.nodes as usize && fewer < nodes.len().min(most) => {
-                            most = fewer
-                        }
-                        _ => return Err(Block::Quota),
-                    },
-                    Err(b) => {
-                        block = b;
-                        break;
-                    }
-                }
+            let choices =
+                spans.iter().map(|(avoid, span)| self.choose_in_quota(job, kept, avoid, *span, filling));
+            // The most nodes, or else the obstacle that is nearest to a start.
+            let worst_last = |choice: &Result<Vec<NodeId>, Block>| match choice {
+                Ok(nodes) => (0, Reverse(nodes.len())),
+                Err(Block::NoRoom) => (2, Reverse(0)),
+                Err(_) => (1, Reverse(0)),
+            };
+            match choices.min_by_key(worst_last) {
+                Some(end @ (Ok(_) | Err(Block::Quota))) => return end,
+                other => block = other.and_then(Result::err).unwrap_or(block),
             }
         }
         Err(block)
+    }
+
+    fn choose_in_quota(
+        &self,
+        job: &Job,
+        kept: Kept,
+        avoid: &BTreeSet<NodeId>,
+        span: Span,
+        filling: bool,
+    ) -> Result<Vec<NodeId>, Block> {
+        let spec = &job.spec;
+        let mut most = spec.largest() as usize;
+        loop {
+            let nodes =
+                self.choose_within(job, &spec.group, &spec.request(), kept, avoid, span, filling, most)?;
+            if self.lends(filling)
+                || self.quota_allows(job.id, &Owner::of(job), self.held_on(job, nodes.iter()))
+            {
+                return Ok(nodes);
+            }
+            // An elastic job may have taken more than its owner may hold.
+            match self.within_quota(job, nodes.iter()) {
+                fewer if fewer >= spec.nodes as usize && fewer < nodes.len().min(most) => most = fewer,
+                _ => return Err(Block::Quota),
+            }
+        }
     }
 
     #[allow(clippy::too_many_arguments, reason = "one search, told apart only by these")]
@@ -246,9 +260,35 @@ impl Core {
         spanning >= self.policy.cross_zone_jobs as usize && !planted!(self, CrossZoneUncounted)
     }
 
+    /// The equally good results of [`Core::span`], one for each GPU model that the job can get. Empty: it is too large.
+    pub(crate) fn spans(&self, job: &Job, now: Now) -> Vec<(BTreeSet<NodeId>, Span)> {
+        let (barred, models) = (self.barred_nodes(job, now), self.gpu_choices(&job.spec));
+        if models.is_empty() {
+            return Vec::from_iter(self.span(job, barred, now));
+        }
+        let span = |(model, _): &(&str, u32)| {
+            let others = self.nodes.values().filter(|node| node.record.info.gpu_type != *model);
+            self.span(job, others.map(|node| node.record.id).chain(barred.iter().copied()).collect(), now)
+                .ok()
+        };
+        let mut spans = Vec::from_iter(models.iter().filter_map(span));
+        let drawbacks = |(avoid, span): &(BTreeSet<NodeId>, Span)| {
+            let is_suspect = |(node, until): (&NodeId, &u64)| *until > now.unix_ms && !avoid.contains(node);
+            (*span == Span::Crossing, job.avoid.iter().any(is_suspect))
+        };
+        let fewest = spans.iter().map(drawbacks).min();
+        spans.retain(|span| Some(drawbacks(span)) == fewest);
+        spans
+    }
+
     /// Nodes that the job stays away from, and whether it must span zones. An error if it could
     /// not run on the nodes in service even if they were idle.
-    pub(crate) fn span(&self, job: &Job, now: Now) -> Result<(BTreeSet<NodeId>, Span), Block> {
+    fn span(
+        &self,
+        job: &Job,
+        closing: BTreeSet<NodeId>,
+        now: Now,
+    ) -> Result<(BTreeSet<NodeId>, Span), Block> {
         let spec = &job.spec;
         let each = spec.request();
         let want = spec.nodes as usize;
@@ -276,7 +316,6 @@ impl Core {
                 None
             }
         };
-        let closing = self.barred_nodes(job, now);
         let mut avoid = closing.clone();
         avoid.extend(job.avoid.iter().filter(|(_, until)| **until > now.unix_ms).map(|(n, _)| *n));
         // A node under suspicion is better than none; one that closes is not.

@@ -166,7 +166,7 @@ mod faults;
 mod finished;
 mod fit;
 mod forecast;
-mod gpu_type;
+mod hardware;
 mod health;
 mod invariants;
 mod job;
@@ -254,6 +254,7 @@ pub use fault_actions::{
     Observation, RepeatedFailure,
 };
 pub use forecast::{DryRun, ExpectedStart, Forecast};
+pub use hardware::{Constraint, Hardware};
 pub use health::REQUESTED_CHECKS;
 pub use job::{
     Attempt, EndCause, Exit, Job, JobState, Opportunistic, RankSlot, RankState, Seat, Stage, Suspend,

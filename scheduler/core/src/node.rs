@@ -41,6 +41,12 @@ pub struct NodeInfo {
     /// Their model name or MIG profile. Empty if it is unknown or if they differ.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub gpu_type: String,
+    /// The memory of the smallest of them. 0 if it is unknown.
+    #[serde(default, skip_serializing_if = "crate::spec::is_default")]
+    pub gpu_memory_bytes: u64,
+    /// The features that its operator has configured.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub labels: Vec<String>,
     /// Pool of nodes of one kind.
     pub group: String,
     /// Where it stands.
@@ -157,6 +163,8 @@ struct Group {
     places: BTreeMap<Place, usize>,
     /// By what a node has.
     kinds: BTreeMap<Amount, usize>,
+    /// The nodes with GPUs, by model.
+    gpu_models: BTreeMap<String, usize>,
 }
 
 impl Census {
@@ -166,6 +174,9 @@ impl Census {
         group.all += 1;
         *group.places.entry(info.place.clone()).or_default() += 1;
         *group.kinds.entry(info.amount()).or_default() += 1;
+        if info.gpus > 0 {
+            *group.gpu_models.entry(info.gpu_type.clone()).or_default() += 1;
+        }
     }
 
     /// A node is something else now.
@@ -174,6 +185,9 @@ impl Census {
         group.all -= 1;
         one_less(&mut group.places, &info.place);
         one_less(&mut group.kinds, &info.amount());
+        if info.gpus > 0 {
+            one_less(&mut group.gpu_models, &info.gpu_type);
+        }
         if group.all == 0 {
             self.0.remove(&info.group);
         }
@@ -182,6 +196,10 @@ impl Census {
     /// What the nodes of a group have, and how many have it.
     pub(crate) fn kinds(&self, group: &str) -> impl Iterator<Item = (&Amount, usize)> {
         self.0.get(group).into_iter().flat_map(|g| &g.kinds).map(|(amount, n)| (amount, *n))
+    }
+
+    pub(crate) fn has_several_gpu_models(&self, group: &str) -> bool {
+        self.0.get(group).is_some_and(|g| g.gpu_models.len() > 1)
     }
 
     /// Groups that nodes belong to; those that have not said have none, an empty name.

@@ -15,6 +15,7 @@
 //! A third index lists them in each user's own order, for `own_order`.
 
 use crate::amount::Amount;
+use crate::hardware::GpuModels;
 use crate::job::Job;
 use crate::order::{self, Key};
 use crate::policy::Policy;
@@ -41,6 +42,7 @@ pub(crate) struct Shape {
     pub(crate) suspendable: bool,
     one_zone: bool,
     has_container: bool,
+    gpu_models: GpuModels,
     recovering: bool,
     /// Jobs with memories of their own (nodes to avoid, lost rights) share with nobody.
     alone: Option<JobId>,
@@ -221,6 +223,7 @@ impl Queue {
             suspendable: spec.suspendable,
             one_zone: spec.one_zone,
             has_container: spec.container.is_some(),
+            gpu_models: spec.gpu_models(),
             recovering: job.recovering,
             alone: alone.then_some(job.id),
         };
@@ -499,6 +502,7 @@ impl Shape {
             suspendable: false,
             one_zone: false,
             has_container: false,
+            gpu_models: GpuModels::Any,
             recovering: false,
             alone: None,
         }

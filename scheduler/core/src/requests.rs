@@ -109,7 +109,7 @@ impl Core {
         if nodes > 0 && !grows && said <= there {
             self.large_enough(spec)?;
         }
-        self.has_gpu_type(spec, grows)?;
+        self.has_hardware(spec, grows)?;
         self.can_run_image(spec, grows)?;
         if spec.names_nodes() {
             let mut names = spec.only_nodes.iter().chain(&spec.without_nodes);
@@ -140,29 +140,6 @@ impl Core {
             });
         }
         Ok(())
-    }
-
-    /// Refuses a GPU type that too few nodes of the group have. While the cluster `grows`, one node
-    /// is enough.
-    pub(crate) fn has_gpu_type(&self, spec: &JobSpec, grows: bool) -> Result<(), Refusal> {
-        if spec.gpu_type.is_empty() {
-            return Ok(());
-        }
-        let of_group = || self.nodes.values().filter(|n| n.record.info.group == spec.group);
-        let large = of_group().filter(|n| spec.request().fits(&n.record.info.amount()));
-        let found = large.filter(|n| spec.accepts_gpus_of(n)).count();
-        if found >= if grows { 1 } else { spec.nodes as usize } {
-            return Ok(());
-        }
-        let types: std::collections::BTreeSet<&str> =
-            of_group().map(|n| n.record.info.gpu_type.as_str()).filter(|name| !name.is_empty()).collect();
-        let types = if types.is_empty() { "none".into() } else { Vec::from_iter(types).join(", ") };
-        Err(Refusal::NoSuchNode(format!(
-            "the job requests {} with GPU type {:?}, but its group has {found} with that type and \
-             the requested resources; choose another type or group (types in this group: {types})",
-            counted(spec.nodes, "node"),
-            spec.gpu_type
-        )))
     }
 
     /// Refuses a job with an image if too few nodes of its group can run containers.

@@ -301,8 +301,21 @@ impl Core {
         now: Now,
     ) -> Option<Plan> {
         let job = self.jobs.get(&id)?;
-        let (mut avoid, span) = self.span(job, now).ok()?;
-        avoid.extend(besides);
+        let plans = self.spans(job, now).into_iter().filter_map(|(mut avoid, span)| {
+            avoid.extend(besides);
+            self.plan_within(job, occupants, avoid, span, standbys)
+        });
+        plans.min_by_key(|p| (p.worst(), p.cost(self.policy.backfill)))
+    }
+
+    fn plan_within(
+        &self,
+        job: &Job,
+        occupants: &[Occupant],
+        avoid: BTreeSet<NodeId>,
+        span: Span,
+        standbys: usize,
+    ) -> Option<Plan> {
         let each = job.spec.request();
         if !job.spec.whole() {
             return self.plan_room(job, &each, occupants, &avoid);
@@ -317,7 +330,7 @@ impl Core {
         let all_idle = places.values().map(Vec::len).sum::<usize>();
         let filled = match standbys {
             0 => BTreeSet::new(),
-            _ => self.filled(id, &job.spec.group, want + standbys),
+            _ => self.filled(job.id, &job.spec.group, want + standbys),
         };
         // By occupant, looked up once for all zones.
         let theirs: Vec<OnceCell<Prize>> = vec![OnceCell::new(); occupants.len()];

@@ -5,6 +5,7 @@ use crate::fault_actions::{
     HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction, NODE_LOSS_ACTIONS, NodeLossAction,
     validate_fault_timeout,
 };
+use crate::hardware::Hardware;
 use crate::node::Node;
 use crate::policy::Policy;
 use crate::previous_release::{INVALID_PINS, UNKNOWN_ENTRYPOINT};
@@ -137,9 +138,9 @@ pub struct JobSpec {
     /// Accelerators on each node. Only jobs on one shared node ask for parts: gangs and exclusive
     /// jobs get whole nodes, and these are least demands on each.
     pub gpus_per_node: u32,
-    /// The GPU model or MIG profile that its nodes must have. Empty: any.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub gpu_type: String,
+    /// What its nodes must have.
+    #[serde(rename = "gpu_type", skip_serializing_if = "is_default")]
+    pub hardware: Hardware,
     /// Cores on each node.
     pub cores_per_node: u32,
     /// Memory on each node.
@@ -352,21 +353,16 @@ impl JobSpec {
 
     /// Whether it wants some nodes more than others.
     pub(crate) fn names_nodes(&self) -> bool {
-        !self.only_nodes.is_empty() || !self.without_nodes.is_empty() || !self.gpu_type.is_empty()
+        !self.only_nodes.is_empty() || !self.without_nodes.is_empty() || self.hardware.selects_nodes()
     }
 
-    /// Whether it may run on a node, by the names, the GPU type and its container.
+    /// Whether it may run on a node, by the names, its hardware and its container.
     pub(crate) fn wants(&self, node: &Node) -> bool {
         let among = |names: &[String]| names.iter().any(|name| node.is_called(name));
         (self.only_nodes.is_empty() || among(&self.only_nodes))
             && !among(&self.without_nodes)
-            && self.accepts_gpus_of(node)
+            && self.hardware.missing_on(&node.record.info).is_none()
             && (self.container.is_none() || node.record.info.can_run_images)
-    }
-
-    /// Whether a node has the requested type of GPU.
-    pub(crate) fn accepts_gpus_of(&self, node: &Node) -> bool {
-        self.gpu_type.is_empty() || crate::gpu_type::matches(&self.gpu_type, &node.record.info.gpu_type)
     }
 
     /// Whether it takes whole nodes.
@@ -497,7 +493,8 @@ impl JobSpec {
     /// Demands, limits and relations that contradict each other.
     fn validate_policy(&self) -> Result<(), Refusal> {
         let refuse = |what: String| Err(Refusal::Invalid(what));
-        let names = [("group", &self.group), ("user", &self.user), ("GPU type", &self.gpu_type)];
+        let hardware = self.hardware.clone().into();
+        let names = [("group", &self.group), ("user", &self.user), ("GPU type or feature", &hardware)];
         for (what, name) in names {
             if name.len() > 255 || name.chars().any(is_invisible) || name == "*" {
                 return refuse(format!("{name:?} is not a valid {what} name"));

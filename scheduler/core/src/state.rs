@@ -149,6 +149,7 @@ pub(crate) enum Planted {
     FaultRequeuesUnbounded,
     UserRankIgnored,
     TurnNotExchanged,
+    GpuModelsMixed,
 }
 
 /// Whether a test planted this fault; always false outside tests.

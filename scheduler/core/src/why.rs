@@ -4,6 +4,7 @@
 //! of the queue, the block that keeps a queued job from starting, and the plan by which its nodes
 //! would come free.
 
+use crate::amount::Amount;
 use crate::capacity::Kept;
 use crate::fit::Block;
 use crate::job::{Attempt, EndCause, Job, JobState, RankState};
@@ -16,7 +17,7 @@ use crate::spec::After;
 use crate::state::{Core, planted};
 use crate::text::counted;
 use crate::time::Now;
-use firefly_types::{JobId, NodeId};
+use firefly_types::{ByteSize, JobId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -419,14 +420,21 @@ impl Core {
         let (want, each) = (job.spec.nodes, job.spec.request());
         self.describe_nodes(job, now, lines);
         let mut zones = self.capacity.large_enough(&job.spec.group, &each);
-        for node in self.nodes.values().filter(|node| node.in_service() && !job.spec.wants(node)) {
+        let has_model = |node: &Node, model: &str| node.record.info.gpu_type == model;
+        let ready =
+            |model: &&str| self.nodes.values().filter(|n| n.in_service() && has_model(n, model)).count();
+        let model = self.gpu_choices(&job.spec).into_iter().map(|(model, _)| model).max_by_key(ready);
+        let is_usable =
+            |node: &Node| job.spec.wants(node) && model.is_none_or(|model| has_model(node, model));
+        for node in self.nodes.values().filter(|node| node.in_service() && !is_usable(node)) {
             let info = &node.record.info;
             if info.group == job.spec.group && each.fits(&info.amount()) {
                 zones.entry(&info.place.zone).and_modify(|n| *n = n.saturating_sub(1));
             }
         }
         let mut after = zones.clone();
-        let maintained = self.maintained(job, now);
+        let mut maintained = self.maintained(job, now);
+        maintained.retain(|id| self.nodes.get(id).is_some_and(is_usable));
         for node in maintained.iter().filter_map(|n| self.nodes.get(n)) {
             let zone = node.record.info.place.zone.as_str();
             if node.in_service() {
@@ -599,6 +607,12 @@ impl Core {
              {large} large enough",
             counted(want, kind)
         ));
+        let models =
+            Vec::from_iter(self.gpu_choices(&job.spec).iter().map(|(model, n)| format!("{n} with {model}")));
+        if models.len() > 1 {
+            let models = models.join(", ");
+            lines.push(format!("without --mixed-gpus, its nodes need one GPU model; there are {models}"));
+        }
         for node in self.nodes.values().filter(|n| n.record.info.group == *group).take(NAMED) {
             let id = node.record.id;
             lines.push(match node.state() {
@@ -620,7 +634,9 @@ impl Core {
                         format!(" (used by {})", jobs.join(" "))
                     };
                     let not_for_it = match job.avoid.get(&id) {
-                        _ if !job.spec.accepts_gpus_of(node) => "; it does not have the requested GPU type",
+                        _ if let Some(missing) = job.spec.hardware.missing_on(&node.record.info) => {
+                            &format!("; it does not have {missing}")
+                        }
                         _ if job.spec.container.is_some() && !node.record.info.can_run_images => {
                             "; its agent cannot run images"
                         }
@@ -629,7 +645,7 @@ impl Core {
                         Some(until) if *until > now.unix_ms => {
                             "; avoided if possible, because an attempt failed there"
                         }
-                        _ => "",
+                        _ => &shortage(&each, &node.free()),
                     };
                     let (free, all) = (node.free().slots, node.record.info.slots);
                     format!("{id}: {free} of {all} slots free{by}{not_for_it}")
@@ -673,6 +689,18 @@ fn fewest(
         jobs.insert(id);
     }
     jobs
+}
+
+/// The resources of which a node has too little free, apart from slots, as the end of a sentence.
+fn shortage(wanted: &Amount, free: &Amount) -> String {
+    let short = [
+        (wanted.gpus > free.gpus, counted(free.gpus, "GPU")),
+        (wanted.cores > free.cores, counted(free.cores, "core")),
+        (wanted.memory_bytes > free.memory_bytes, format!("{} of memory", ByteSize(free.memory_bytes))),
+        (wanted.tmp_bytes > free.tmp_bytes, format!("{} for /tmp", ByteSize(free.tmp_bytes))),
+    ];
+    let short = Vec::from_iter(short.into_iter().filter_map(|(is_short, text)| is_short.then_some(text)));
+    if short.is_empty() { String::new() } else { format!("; free are only {}", short.join(" and ")) }
 }
 
 fn node_names(nodes: &BTreeSet<NodeId>) -> String {

@@ -104,7 +104,7 @@ export const nodes = {
       list.nodes.length === 0 ? el("p", {}, find ? "No nodes match." : "No nodes.") : table("Nodes", [
         ["node", (node) => node.node, "short", "node"],
         ["host", (node) => [node.host, el("div", { class: "quiet" }, node.place)], "wide", "host"],
-        ["group", (node) => node.group, "short wide", "group"],
+        ["group", (node) => [node.group, el("div", { class: "quiet" }, node.features.join(", "))], "wide", "group"],
         ["state", (node) => [state(node.state), node.slow && el("div", {}, state("suspending", "slow"))], "short", "state"],
         ["GPUs allocated", (node) => used(node.gpus), "number wide", "-gpus"],
         ["slots allocated", (node) => used(node.slots), "number widest"],

@@ -51,7 +51,7 @@ fn public_fields(job: wire::Job) -> wire::Job {
         priority: spec.priority,
         group: spec.group,
         gpus_per_node: spec.gpus_per_node,
-        gpu_type: spec.gpu_type,
+        hardware: spec.hardware,
         cores_per_node: spec.cores_per_node,
         memory_per_node_bytes: spec.memory_per_node_bytes,
         exclusive: spec.exclusive,

@@ -43,6 +43,8 @@ impl Machine {
             memory_bytes: self.memory_mib << 20,
             gpus: self.gpus,
             gpu_type: String::new(),
+            gpu_memory_bytes: 0,
+            labels: Vec::new(),
             group: self.group.clone(),
             place: Place { zone: self.zone.clone(), spine: self.spine.clone(), leaf: self.leaf.clone() },
             can_run_images: true,

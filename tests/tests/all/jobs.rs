@@ -82,6 +82,23 @@ fn jobs_are_held_reordered_explained_suspended_and_run_again() {
 }
 
 /// The only segment of the scheduler's event log.
+#[test]
+fn a_job_runs_only_on_a_node_with_its_labels() {
+    let cluster = Cluster::laid_out(&Shape { port_base: 0, ..Shape::default() });
+    cluster.configure("agent-2", |config| {
+        config.agent.as_mut().unwrap().labels = vec!["ib".into(), "nvme".into()]
+    });
+    cluster.up();
+    eventually("both nodes have joined", || json(&cluster, &["node", "ls"])[1]["state"] == "ready");
+    for submit in [["run", "--constraint", "ib&(nvme|ssd)"], ["srun", "-C", "ib,nvme"]] {
+        assert_eq!(cluster.ff(&[&submit[..], &["printenv", "FIREFLY_NODE_ID"]].concat()).ok(), "2\n");
+    }
+    assert!(cluster.ff(&["job", "describe", "j1"]).ok().contains("constraint = \"ib&(nvme|ssd)\""));
+    assert_eq!(cluster.ff(&["sinfo", "-hN", "-o", "%f"]).ok(), "(null)\nib,nvme\n");
+    let refused = cluster.ff(&["run", "--constraint", "roce", "true"]);
+    assert!(refused.code != 0 && refused.err.contains("the feature roce"), "{refused:?}");
+}
+
 fn event_log(cluster: &Cluster) -> String {
     let events =
         std::fs::read_dir(cluster.dir().join("state/scheduler/events")).expect("the event log directory");

@@ -284,7 +284,7 @@ mod tests {
             grace_ms: 5_000,
             group: "a100".into(),
             gpus_per_node: 1,
-            gpu_type: "h100".into(),
+            hardware: "a100|h100&gpumem:1024&(ib|roce)&(nvme)&mixed-gpus".into(),
             cores_per_node: 2,
             memory_per_node_bytes: 3,
             tmp_per_node_bytes: 10,
@@ -394,7 +394,8 @@ mod tests {
 
     #[test]
     fn a_file_with_the_former_keys_gives_the_same_job() {
-        assert_eq!(load(include_str!("former-keys.toml")), Ok(complete_job()));
+        let expected = JobSpec { hardware: "h100".into(), ..complete_job() };
+        assert_eq!(load(include_str!("former-keys.toml")), Ok(expected));
     }
 
     /// An option without a binding would be accepted in a file, and then dropped.

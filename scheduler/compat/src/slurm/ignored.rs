@@ -14,8 +14,8 @@ const HINTS: &str = "acctg-freq= bell compress cpu-bind= cpu_bind= cpu-freq= del
 /// Names as in [`HINTS`], and what to do instead.
 const REFUSED: [(&str, &str); 12] = [
     (
-        "batch= cluster-constraint= constraint= contiguous mcs-label= reservation=",
-        "select nodes with --partition, --nodelist or a GPU type",
+        "batch= cluster-constraint= contiguous mcs-label= reservation=",
+        "select nodes with --partition, --nodelist or --constraint",
     ),
     (
         "core-spec= cores-per-socket= extra-node-info= gpus-per-socket= ntasks-per-socket= sockets-per-node= \
@@ -40,9 +40,8 @@ const REFUSED: [(&str, &str); 12] = [
     ),
 ];
 
-const SHORT: [(char, &str); 14] = [
+const SHORT: [(char, &str); 13] = [
     ('B', "extra-node-info"),
-    ('C', "constraint"),
     ('E', "preserve-env"),
     ('F', "nodefile"),
     ('L', "licenses"),
@@ -60,7 +59,7 @@ const SHORT: [(char, &str); 14] = [
 /// Whether this value of a refused option asks for what Firefly does anyway.
 fn is_default(name: &str, value: &str) -> bool {
     match name {
-        "constraint" | "licenses" | "reservation" => value.is_empty(),
+        "licenses" | "reservation" => value.is_empty(),
         // The parts after the first are hints for CPU binding.
         "distribution" => matches!(value.split(':').next(), Some("block" | "*")) && !value.contains(','),
         "epilog" | "prolog" | "propagate" => value.eq_ignore_ascii_case("none"),

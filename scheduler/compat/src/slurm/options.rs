@@ -17,6 +17,7 @@ use firefly_proto::scheduler::{Container, JobSpec, Node};
 use firefly_types::Span;
 use firefly_types::units::clock;
 use scheduler_client::{FaultArgs, Given, Nodes, preempt_signal};
+use scheduler_core::{Constraint, Hardware};
 use scheduler_job::variables::{CPUS_PER_TASK, TASK_COUNT, is_host_setting};
 use std::collections::BTreeSet;
 
@@ -103,6 +104,9 @@ pub(super) struct JobOptions {
     /// Exclude these nodes
     #[arg(short = 'x', long, default_value = "", hide_default_value = true)]
     pub(super) exclude: Hosts,
+    /// Labels or GPU models that the nodes must have: a&b for both, a|b for either
+    #[arg(short = 'C', long)]
+    pub(super) constraint: Option<Constraint>,
     /// Allocate whole nodes
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "")]
     exclusive: Option<String>,
@@ -263,7 +267,9 @@ impl JobOptions {
         let (ranks, gpus) = (shape.tasks_per_node, shape.gpus_per_node);
         (spec.nodes, spec.most_nodes, spec.ranks_per_node) = (shape.nodes, shape.max_nodes, ranks);
         spec.tasks = shape.tasks.filter(|tasks| tasks % shape.nodes != 0).unwrap_or(0);
-        (spec.gpus_per_node, spec.gpu_type) = (gpus, self.gpus.parse(false)?.gpu_type);
+        let hardware = Hardware::from(self.gpus.parse(false)?.gpu_type);
+        let constraint = self.constraint.clone().unwrap_or_default();
+        (spec.gpus_per_node, spec.hardware) = (gpus, Hardware { constraint, ..hardware }.into());
         if gpus == 0 && self.cpus_per_gpu.is_some() {
             return Err(usage_error(
                 "--cpus-per-gpu needs GPUs: request some, or use --cpus-per-task".into(),
@@ -484,13 +490,14 @@ mod tests {
     fn the_gpu_type_reaches_the_job() {
         for (line, count, gpu_type) in [
             ("--gres=gpu:h100:2", 2, "h100"),
+            ("--gres=gpu:h100:2 -C ib,(a|b)", 2, "h100&(ib)&(a|b)"),
             ("--gres=gpu:1g.10gb", 1, "1g.10gb"),
             ("--gres=gres/gpu=4", 4, ""),
             ("--gpus=a100:8", 4, "a100"),
             ("-n 2 --gpus-per-task=l4:2", 4, "l4"),
         ] {
             let spec = spec(line).unwrap();
-            assert_eq!((spec.gpus_per_node, spec.gpu_type.as_str()), (count, gpu_type), "{line}");
+            assert_eq!((spec.gpus_per_node, spec.hardware.as_str()), (count, gpu_type), "{line}");
         }
     }
 
@@ -564,7 +571,7 @@ mod tests {
             ("-o s3://bucket/out", "URL"),
             (r"-e a\%j", "backslash"),
             ("--mem=1G --mem-per-cpu=1G", "keep one"),
-            ("-C h100", "--constraint is not supported"),
+            ("-C [a100|h100]", "counts and brackets are not supported"),
             ("--deadline=now", "--deadline is not supported"),
             ("-m cyclic", "--distribution is not supported"),
             ("--no-kill", "--no-kill is not supported"),

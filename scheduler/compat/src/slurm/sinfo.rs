@@ -90,7 +90,7 @@ const FIELDS: &[Field<[Named]>] = &[
     Field::new('d', "Disk", "TMP_DISK", |n| (n[0].0.tmp_bytes >> 20).to_string()),
     Field::new('G', "Gres", "GRES", |n| gres(&n[0].0).unwrap_or_else(|| "(null)".to_owned())),
     Field::new('+', "GresUsed", "GRES_USED", |n| format!("gpu:{}", n[0].0.gpus_used)),
-    Field::new('f', "Features", "AVAIL_FEATURES", |_| "(null)".to_owned()),
+    Field::new('f', "Features", "AVAIL_FEATURES", |n| features(&n[0].0)),
     Field::new('E', "Reason", "REASON", |n| reason(&n[0].0)),
 ];
 
@@ -182,6 +182,13 @@ pub(super) fn state_flags(node: &Node) -> Vec<&'static str> {
 /// The allocated CPUs. A task that requests none counts as one.
 pub(super) fn cores_used(node: &Node) -> u32 {
     node.cores_used.max(node.slots_used).min(node.cores)
+}
+
+/// The node's labels, and its GPU model as one word.
+pub(super) fn features(node: &Node) -> String {
+    let model = Some(node.gpu_type.to_lowercase().replace(' ', "_")).filter(|model| !model.is_empty());
+    let all = Vec::from_iter(node.labels.iter().cloned().chain(model));
+    if all.is_empty() { "(null)".into() } else { all.join(",") }
 }
 
 /// The node's generic resources. `None` if it has none.

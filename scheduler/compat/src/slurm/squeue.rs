@@ -128,7 +128,7 @@ const FIELDS: &[Field<JobRow>] = &[
     Field::new('+', "tres-alloc", "TRES_ALLOC", JobRow::resources),
     Field::new('+', "StdOut", "STDOUT", |s| s.spec.output.clone()),
     // Common in users' aliases, but always empty in Firefly.
-    Field::new('f', "Feature", "FEATURES", |_| NONE.to_owned()),
+    Field::new('f', "Feature", "FEATURES", features),
     Field::new('Y', "SchedNodes", "SCHEDNODES", |_| NONE.to_owned()),
 ];
 
@@ -147,6 +147,11 @@ const STEP_FIELDS: &[Field<StepRow>] = &[
 ];
 
 const NONE: &str = "(null)";
+
+fn features(row: &JobRow) -> String {
+    let constraint = scheduler_core::Hardware::from(row.spec.hardware.clone()).constraint.to_string();
+    if constraint.is_empty() { NONE.into() } else { constraint }
+}
 
 fn or_not_available(text: Option<String>) -> String {
     text.unwrap_or_else(|| "N/A".to_owned())

@@ -1,6 +1,7 @@
 //! The nodes, tasks and GPUs that an `srun` requests from its job.
 
 use super::gpus::Binding;
+use super::ignored::refusal;
 use super::inputs::{inherited, variable};
 use super::options::JobOptions;
 use super::shape::Counts;
@@ -11,6 +12,12 @@ use scheduler_job::variables::GPU_BIND;
 
 /// Completes `want` from the step's options and the variables that it inherits.
 pub(super) fn resources(options: &JobOptions, job: &BatchJob, want: Want) -> Result<Want> {
+    if options.constraint.as_ref().is_some_and(|constraint| *constraint != Default::default()) {
+        return Err(refusal(
+            "--constraint in a job step",
+            "give it to the job, or name nodes with --nodelist",
+        ));
+    }
     let hosts = job.hosts();
     let (mut only, without) = (indices(&options.nodelist.0, &hosts)?, indices(&options.exclude.0, &hosts)?);
     let allowed: Vec<u32> = (0..).take(hosts.len()).filter(|node| !without.contains(node)).collect();

@@ -11,7 +11,7 @@ use firefly_types::{JobId, Nanos, NodeId};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 const USERS: [&str; 3] = ["ann", "bob", "eve"];
@@ -48,6 +48,15 @@ impl Site {
         let nodes = rng.random_range(3..=6);
         let mut bench = bench(nodes, policy);
         bench.core.planted = planted;
+        if workload == Workload::Mixed && seed.is_multiple_of(2) {
+            for node in (1..=nodes).map(NodeId) {
+                let known = bench.core.node(node).unwrap().record.info.clone();
+                let info = NodeInfo { gpu_type: ["L4", "H100"][node.0 as usize % 2].into(), ..known };
+                bench.step(Event::Hello { node, info, inventory: Vec::new() });
+            }
+            // From now on, a gang that is too large for each model is refused.
+            bench.wait(600);
+        }
         Self { bench, rng, workload, inbox: VecDeque::new(), ranks: BTreeMap::new(), starts: Vec::new() }
     }
 
@@ -123,6 +132,8 @@ impl Site {
             Workload::Uniform => spec.time_limit_ms *= rng.random_range(0..2),
             Workload::Mixed => {
                 (spec.nodes, spec.ranks_per_node) = (rng.random_range(1..=3), rng.random_range(1..=4));
+                (spec.gpus_per_node, spec.hardware.is_mixed) =
+                    (rng.random_range(0..=2), rng.random_ratio(1, 4));
                 (spec.suspendable, spec.priority) = (rng.random_bool(0.5), rng.random_ratio(1, 5).into());
                 (spec.array, spec.array_parallel) = if rng.random_ratio(1, 6) { (3, 2) } else { (0, 0) };
                 let last = self.bench.core.jobs().next_back().filter(|_| rng.random_ratio(1, 8));
@@ -202,6 +213,36 @@ fn check_own_order(seed: u64, planted: Option<Planted>) -> Result<(), String> {
     let expected = Vec::from_iter(turns.iter().filter_map(next_of_user).map(|job| job.id));
     let started = Vec::from_iter(site.following_starts().into_iter().map(|(job, _)| job));
     if started == expected { Ok(()) } else { Err(format!("seed {seed}: {started:?}, not {expected:?}")) }
+}
+
+/// Checks that all jobs complete, and that no attempt of a gang had two GPU models against its wish.
+fn check_gpu_models(seed: u64, planted: Option<Planted>) -> Result<(), String> {
+    let mut site = Site::new(seed, Workload::Mixed, planted);
+    site.fill();
+    site.run(Nanos(u64::MAX));
+    let core = &site.bench.core;
+    let is_mixed = |attempt: &Attempt| {
+        let models = attempt.seats.iter().map(|seat| &core.node(seat.node).unwrap().record.info.gpu_type);
+        BTreeSet::from_iter(models).len() > 1
+    };
+    let is_wrong = |job: &&Job| {
+        !job.state.is_final()
+            || (job.spec.gpus_per_node > 0
+                && !job.spec.hardware.is_mixed
+                && job.attempts.iter().any(is_mixed))
+    };
+    core.jobs()
+        .find(is_wrong)
+        .map_or(Ok(()), |job| Err(format!("seed {seed}: {} is {:?}", job.id, job.state)))
+}
+
+#[test]
+fn gangs_get_one_gpu_model_through_preemption_and_backfill() {
+    super::seeds()
+        .filter(|seed| seed.is_multiple_of(2))
+        .try_for_each(|seed| check_gpu_models(seed, None))
+        .unwrap();
+    assert!((0..20).any(|seed| check_gpu_models(seed, Some(Planted::GpuModelsMixed)).is_err()));
 }
 
 #[test]

@@ -24,10 +24,11 @@ enum Verdict {
 }
 
 fn describe(info: &NodeInfo) -> String {
-    let NodeInfo { group, host, address, cores, slots, gpus, gpu_type, .. } = info;
+    let NodeInfo { group, host, address, cores, slots, gpus, gpu_type, labels, .. } = info;
     let memory = firefly_types::ByteSize(info.memory_bytes);
     format!(
-        "group {group:?}, {gpus} GPUs {gpu_type:?}, {cores} cores, {slots} slots, {memory}, {host} at {address}"
+        "group {group:?}, {gpus} GPUs {gpu_type:?}, {cores} cores, {slots} slots, {memory}, labels {labels:?}, \
+         {host} at {address}"
     )
 }
 

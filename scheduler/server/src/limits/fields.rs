@@ -66,7 +66,7 @@ limits! {
         error: PATH,
         only_nodes: Entries(MAX_NODES, NAME),
         without_nodes: Entries(MAX_NODES, NAME),
-        gpu_type: NAME,
+        hardware: NAME,
         labels: LABELS,
         secret_env: Entries(1_024, NAME),
         notify: Entries(16, NAME),
@@ -142,6 +142,7 @@ limits! {
         spine: LABEL,
         leaf: LABEL,
         gpu_type: LABEL,
+        labels: First(64, LABEL),
         unavailable: First(64, REASON),
         machine: PATH,
     }

@@ -38,7 +38,17 @@ pub(super) fn nodes(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Val
         let reason = node.record.cordon.as_deref().unwrap_or_default();
         if wanted.has_words() {
             let id = node.record.id.to_string();
-            if !wanted.finds(&[&id, &info.host, &info.group, &place, kind, node_state(node), reason]) {
+            let features = format!("{} {}", info.gpu_type, info.labels.join(" "));
+            if !wanted.finds(&[
+                &id,
+                &info.host,
+                &info.group,
+                &features,
+                &place,
+                kind,
+                node_state(node),
+                reason,
+            ]) {
                 continue;
             }
         }
@@ -82,6 +92,7 @@ pub(super) fn node_line(node: &Node, view: View<'_>, caller: &Caller) -> Value {
         "group": wire.group,
         "place": place(node),
         "gpus": [wire.gpus_used, wire.gpus],
+        "features": Vec::from_iter([&wire.gpu_type].into_iter().chain(&wire.labels).filter(|name| !name.is_empty())),
         "slots": [wire.slots_used, wire.slots],
         "cores": wire.cores,
         "memory": wire.memory_bytes,

@@ -3,7 +3,7 @@
 use crate::slurm::dependencies;
 use crate::slurm::hosts::{self, Names};
 use crate::slurm::jobs::{JobRow, partition, size};
-use crate::slurm::sinfo::{cores_used, gres, state_flags};
+use crate::slurm::sinfo::{cores_used, features, gres, state_flags};
 use crate::slurm::steps::StepRow;
 use crate::slurm::times::{date_or_unknown, full_span};
 use firefly_proto::scheduler::Node;
@@ -129,8 +129,8 @@ pub(super) fn node(node: &Node, names: &Names) -> Vec<String> {
     let mut lines = vec![
         format!("NodeName={} Arch={}", names.of(node.node_id), std::env::consts::ARCH),
         format!("CPUAlloc={used} CPUEfctv={cores} CPUTot={cores} CPULoad=N/A"),
-        "AvailableFeatures=(null)".into(),
-        "ActiveFeatures=(null)".into(),
+        format!("AvailableFeatures={}", features(node)),
+        format!("ActiveFeatures={}", features(node)),
         format!("Gres={}", or_null(gres(node))),
         format!("NodeAddr={} NodeHostName={}", node.address, node.host),
         format!(
