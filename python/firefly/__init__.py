@@ -4,8 +4,8 @@
     dist.init_process_group("ffreduce")        # needs no import of this package
 
 `install_as("nccl")`, or FIREFLY_INSTALL_AS=nccl,gloo in the environment, serves trainers that name another
-backend. `stats()` returns a group's counters. `firefly.job` talks to the scheduler, and is the only module that
-works without torch.
+backend. `stats()` returns a group's counters. `firefly.client` submits jobs, and `firefly.job` reports from
+inside one. Only these two work without torch.
 """
 
 import importlib.util

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import griffe
 
-MAIN_MODULES = ["firefly", "firefly.scale", "firefly.data", "firefly.checkpoint", "firefly.job", "firefly.ring"]
+MAIN_MODULES = ["firefly", *(f"firefly.{name}" for name in ("scale", "data", "checkpoint", "client", "job", "ring"))]
 PAGE = "python-api.md"
 IMPORT = re.compile(r"from (firefly[\w.]*) import ([\w, ]+)")
 DOTTED_PATH = re.compile(r"\bfirefly(?:\.\w+)+")
