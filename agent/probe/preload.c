@@ -16,6 +16,7 @@ WEAK extern char *trap_list[];
 
 #define DIRECTORY "/firefly-probe"
 #define LIBRARY "/preload.so"
+#define NCCL_LIBRARY "/libffnccl.so"
 // A changed environment is built on the stack, because the caller may be a child of vfork.
 #define MAX_VARIABLES 2048
 #define MAX_TRAP_BYTES 65536
@@ -27,7 +28,7 @@ WEAK Spawn posix_spawnp;
 static Spawn *next_posix_spawn;
 static Exec *next_execve;
 static int (*next_execvp)(const char *, char *const[]);
-static char directory[MAX_PATH];
+static char directory[MAX_PATH], nccl_library[MAX_PATH];
 // These start their commands through the functions at the end. The first ones read scripts.
 #define SCRIPT_SHELLS 4
 static const char SHELLS[][8] = {"sh", "bash", "dash", "zsh", "env", "chroot", "bwrap", "make", "gmake"};
@@ -106,6 +107,14 @@ static void check_uv(int count, char **arguments) {
     if (child > 0 && waitpid(child, &status, 0) == child && status) _exit(126);
 }
 
+// Copies the entry of `list` that contains `part`, up to `end`. Returns its start, or null if it is too long.
+static char *copy_entry(char *to, const char *list, char *part, const char *end) {
+    while (part > list && part[-1] != ':' && part[-1] != ' ') part--;
+    if (end - part >= MAX_PATH) return NULL;
+    for (int at = 0; part + at < end; at++) to[at] = part[at];
+    return part;
+}
+
 // Only glibc passes the arguments. uv's build for musl is static, and loads no library.
 __attribute__((constructor)) static void add_probe(int count, char **arguments) {
     if (!strlen) return;
@@ -115,9 +124,9 @@ __attribute__((constructor)) static void add_probe(int count, char **arguments) 
     char *start = list ? strstr(list, DIRECTORY LIBRARY) : NULL, *name = program_invocation_short_name;
     if (!start) return;
     char *end = start + strlen(DIRECTORY);
-    while (start > list && start[-1] != ':' && start[-1] != ' ') start--;
-    if (end - start >= MAX_PATH) return;
-    for (int at = 0; start + at < end; at++) directory[at] = start[at];
+    if (!(start = copy_entry(directory, list, start, end))) return;
+    char *nccl = strstr(list, NCCL_LIBRARY);
+    if (nccl) copy_entry(nccl_library, list, nccl, nccl + strlen(NCCL_LIBRARY));
     // An embedded Python may not have restored the variable.
     int is_in_path = own && !strncmp(own, directory, end - start);
     int reads_scripts = 0, is_wanted = !value_of("FIREFLY_PROBE=0", environ);
@@ -158,8 +167,12 @@ static int exec_with_probe(Exec *exec, const char *file, char *const arguments[]
     while (env && env[count]) count++;
     if (count > MAX_VARIABLES || !needs_entry(file, env)) return exec(file, arguments, env);
     const char *list = value_of("LD_PRELOAD=", env);
-    char *copy[count + 2], **next = copy, entry[2 * MAX_PATH + sizeof "LD_PRELOAD=:" LIBRARY];
+    char *copy[count + 2], **next = copy, entry[3 * MAX_PATH + sizeof "LD_PRELOAD=::" LIBRARY];
     char *rest = stpcpy(entry, "LD_PRELOAD=");
+    // A script that replaces the variable would also drop the library of `--nccl-route`.
+    const char *route = value_of("FIREFLY_NCCL=", env);
+    if (route && *route && !(list && strstr(list, NCCL_LIBRARY)) && !access(nccl_library, 0))
+        rest = stpcpy(stpcpy(rest, nccl_library), ":");
     if (list && *list) rest = stpcpy(stpcpy(rest, list), ":");
     stpcpy(stpcpy(rest, directory), LIBRARY);
     for (; *env; env++)

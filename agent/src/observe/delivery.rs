@@ -131,6 +131,29 @@ mod tests {
     }
 
     #[test]
+    fn a_script_that_sets_ld_preload_keeps_the_library_in_front_of_nccl() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = install(parent.path()).unwrap();
+        // The loader only warns of an empty file.
+        let library = parent.path().join("libffnccl.so").display().to_string();
+        fs::write(&library, "").unwrap();
+        let mut env = Variables::from(
+            [("FIREFLY_TRACE", "/unused"), ("FIREFLY_NCCL", "auto"), (PRELOAD, &library)]
+                .map(|(name, value)| (name.into(), value.into())),
+        );
+        set_path(&mut env, Some(&dir));
+        for (assignment, expected) in [
+            ("", library.clone()),
+            ("LD_PRELOAD=libm.so.6", format!("{library}:libm.so.6")),
+            ("LD_PRELOAD=libm.so.6 FIREFLY_NCCL=", "libm.so.6".into()),
+        ] {
+            let script = format!("{assignment} printenv LD_PRELOAD");
+            let ran = Command::new("sh").args(["-c", &script]).envs(&env).output().unwrap();
+            assert_eq!(String::from_utf8_lossy(&ran.stdout), format!("{expected}:{dir}{LIBRARY_SUFFIX}\n"));
+        }
+    }
+
+    #[test]
     fn a_makefile_can_set_a_default_library_and_its_python_has_the_probe() {
         const MAKEFILE: &str = "export LD_PRELOAD ?= libm.so.6\nall: ; @python3 -Wignore::ImportWarning -c \
             'import sys; print(\"$(LD_PRELOAD)\", hasattr(sys.meta_path[0], \"is_firefly_probe\"))'";
