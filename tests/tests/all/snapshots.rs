@@ -239,15 +239,18 @@ fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
     let (cluster, mount) = mounted_cluster();
     // Each job's first attempt waits for an edit and fails. A later one prints its version.
     let project = "echo 'V = 1' > model.py; echo 'a: 1' > run.yaml; echo 'import model' > unused.py
-        echo '. ./vars' > task1.sh; touch vars hydra.yaml log.yaml state.yaml; echo {} > ds_1.json
+        echo '. ./vars' > task1.sh; mkdir last; touch last/c.yaml unused.yaml vars hydra.yaml log.yaml state.yaml moved.yaml; echo {} > ds_1.json
         echo 'n=1; bash task$n.sh || true; python3 -Sc 0 --deepspeed ds_$n.json
-              echo $FIREFLY_EPOCH > new; cp new state.yaml' > inner.sh
+              python3 -Sc 0 state.yaml moved.yaml; echo $FIREFLY_EPOCH > new; cp new state.yaml
+              perl -e \"rename q(new), q(moved.yaml)\"
+              python3 -Sc 0 last/c.yaml; cp -r last next; rm -r last; mv next last; truncate -s +1 last/c.yaml
+              cp unused.* last; python3 -Sc \"import shutil; shutil.copy(\\\"unused.yaml\\\", \\\"last\\\")\"' > inner.sh
         echo 'import model, sys; sys.path.append(\"cache\"); import generated; print(model.V)' > train.py
         echo 'open(\"hydra.yaml\"); print(open(\"log.yaml\").read(), file=open(\"log.yaml\", \"a\"))' >> train.py
         echo '[ -e cache ] || { mkdir cache; touch cache/generated.py; } ; python3 train.py; . ./inner.sh
               [ $FIREFLY_EPOCH != 1 ] || { touch started; until [ -e go ]; do sleep 0.05; done; exit 1; }' > run.sh";
     let cases = [
-        ("unrelated", "", "echo >> unused.py; ff run --snapshot true", None),
+        ("unrelated", "", "echo >> unused.py; echo >> unused.yaml; ff run --snapshot true", None),
         ("module", "", "echo 'V = 22' > model.py", Some("model.py")),
         ("no_probe", "--no-probe", "echo 'V = 22' > model.py", Some("model.py")),
         ("main", "", "echo >> train.py", Some("train.py")),
