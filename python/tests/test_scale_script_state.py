@@ -76,21 +76,22 @@ def test_containers_best_weights_frozen_layers_and_enumerate_continue(tmp_path, 
     run(2, body)
 
 
-def test_a_flag_that_starts_again_is_named(tmp_path):
+def test_a_flag_that_starts_again_is_named_and_a_credential_is_not_saved(tmp_path):
     def script(plan, directory, stop):
-        running, warm, _quiet = start(plan), True, True
+        running, warm, _quiet, token = start(plan), True, True, None
         running.shard(net(), sgd, functional.mse_loss)
         for batch in epoch(running, checkpoints=directory):
             running.step(batch)
-            warm = _quiet = False
+            warm, _quiet, token = False, False, "secret" * 5
             pause(running, stop)
-        return warm, _quiet
+        return warm, _quiet, token
 
     def body(rank):
         with pytest.warns(UserWarning, match="starts again with warm, which had changed"):
             resumed(script, ("", ""), tmp_path, [2])
 
     run(1, body)
+    assert not any(b"secret" in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
 
 
 def test_an_in_memory_checkpoint_of_a_later_epoch_has_the_variables(tmp_path):

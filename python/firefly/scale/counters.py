@@ -35,6 +35,8 @@ _log = get_logger("firefly.scale")
 _SCALARS = (int, float, str, numpy.int32, numpy.int64, numpy.float32, numpy.float64)
 # In-memory checkpoints encode the values in each step, so a longer container would slow the training down.
 _MAX_ITEMS = 1000
+# A longer string may be a temporary path or a credential, which belongs to the process and not into a checkpoint.
+_MAX_CHARACTERS = 24
 # A larger tensor that appears only during the loop is data, or an activation that the script keeps to look at.
 _MAX_NEW_ELEMENTS = 1 << 20
 _LIBRARIES = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
@@ -45,6 +47,7 @@ class _Start:
 
     def __init__(self, value: Any) -> None:
         self.id, self.is_flag = id(value), type(value) is bool
+        self.scalar = value if type(value) in _SCALARS else ...
         self.shape = value.shape if _is_plain(value) else None
         self.began = _encoded(value) if self.shape is None else None
         self._stamp = None if self.shape is None else (id(value), version(value), sampled_checksum([value]))
@@ -126,7 +129,9 @@ class Counters(Varying):
         changes: dict[str, Any] = {}
         found = {"changes": [changes]}
         for variable in self._variables():
-            start, value, name = self._starts[variable.path], variable.value, name_of(variable.path)
+            if (value := variable.value) is (start := self._starts[variable.path]).scalar:
+                continue
+            name = name_of(variable.path)
             change = {"path": variable.path, "began": start.began, "in place": start.id == id(value)}
             if _is_plain(value):
                 is_added = variable.path[:-1] in self._dictionaries and value.numel() > 1
@@ -200,8 +205,8 @@ class Counters(Varying):
         if lost and dist.get_rank() == 0:
             warnings.warn(
                 f"the resumed script starts again with {', '.join(dict.fromkeys(lost))}, which had changed before the "
-                "checkpoint. A resume skips Booleans, and containers that are long or hold tensors. If the training "
-                "depends on one, compute it from run.steps, or pass the container in `also=` to run.batches",
+                "checkpoint. A resume skips Booleans, long strings, and containers that are long or hold tensors. "
+                "If the training depends on one, compute it from run.steps, or pass the container in `also=`",
                 stacklevel=5,
             )
 
@@ -277,6 +282,9 @@ def _is_small(value: Any) -> bool:
             pending += [*each, *each.values()] if type(each) is dict else each
         elif type(each) is numpy.ndarray and each.size <= _MAX_ITEMS and each.dtype.kind in "biuf":
             continue
+        elif type(each) is str:
+            if len(each) > _MAX_CHARACTERS:
+                return False
         elif len(pending) > _MAX_ITEMS or not (each is None or type(each) in (bool, *_SCALARS)):
             return False
     return True

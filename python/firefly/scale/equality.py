@@ -44,7 +44,8 @@ class EqualityChecks:
         self._parts, self._plan, self._mesh, self._device, self._weighting = parts, plan, mesh, device, weighting
         self.updates = 0
         """The number of optimizer steps."""
-        self._compare_batch = plan.tensor_ranks * plan.pp > 1 and not is_dry_run()
+        self._is_dry_run = is_dry_run()
+        self._compare_batch = plan.tensor_ranks * plan.pp > 1 and not self._is_dry_run
         self._trial = None
         # The trial on the latest batch, and the numbers of optimizer steps before the last trial and the next.
         self._latest: Callable[[], bool] | None = None
@@ -76,7 +77,7 @@ class EqualityChecks:
         trial, microbatched = self._trial, len(pieces) > 1 or (self._plan.pp > 1 and self._plan.dp > 1)
         if trial:
             trial.batch_norms.microbatched = microbatched
-        if not trial or not (microbatched or self._plan.dp > 1) or is_dry_run():
+        if not trial or not (microbatched or self._plan.dp > 1) or self._is_dry_run:
             yield microbatches
             return
 
@@ -107,7 +108,7 @@ class EqualityChecks:
         self.updates += 1
         if self.updates % _INTERVAL == 0:
             self._compare_batch = self._plan.tensor_ranks * self._plan.pp > 1
-        if self.updates % _INTERVAL == 1 and self._plan.dp > 1 and not is_dry_run():
+        if self.updates % _INTERVAL == 1 and self._plan.dp > 1 and not self._is_dry_run:
             require_equal_replicas(self._parts, self._plan, self._mesh, buffers=self._weighting.rules.exact)
         if self._latest and self._may_try_again():
             changed, self._any_changed = self._any_changed, False
@@ -166,7 +167,7 @@ class EqualityChecks:
         self._check_batch((args, kwargs))
         if trial:
             trial.batch_norms.microbatched = self._plan.reproducible
-        if not trial or not (self._plan.dp > 1 or self._plan.reproducible) or is_dry_run():
+        if not trial or not (self._plan.dp > 1 or self._plan.reproducible) or self._is_dry_run:
             return
         call, autocast = pending_call(inner(model)), current_autocast(self._device)
         samples, transposed = loaded[1] if loaded else count_samples((args, kwargs)), mixing and mixing.transposed

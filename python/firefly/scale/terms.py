@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
-from functools import cached_property, partial
+from functools import partial
 from itertools import combinations, islice
 from typing import Any
 
@@ -30,6 +30,7 @@ from .graph import (
 __all__ = ["Kind", "Scalars", "Size", "Term", "as_sum", "find_terms", "mask_share", "summed_count"]
 
 _MEAN_REDUCTION, _SUM_REDUCTION = 1, 2
+_NAME = "firefly.scale term"
 _REDUCTIONS = re.compile("Sum|Nansum|Mean|Dot|Bmm|.*Loss|BinaryCrossEntropy")
 _NONLINEAR = re.compile(
     "(Pow|Sqrt|Rsqrt|Log|Log1P|Log2|Log10|Exp|Clamp.*|Abs|Relu|Tanh|Sigmoid|Softplus|Reciprocal|Maximum|Minimum)Back"
@@ -104,12 +105,15 @@ class Term:
         """What distinguishes it in every part of a batch. The other operations can depend on the part's shape."""
         return self.name.partition(" of ")[0], self.head
 
-    @cached_property
+    @property
     def name(self) -> str:
         """The last operations before the term, which identify it in later steps."""
-        names = (node.name().partition("Backward")[0] for node in chain(self.node))
-        # Private functions, such as the marks on a model's outputs, are not in every step's graph.
-        return " of ".join(islice((name for name in names if not name.startswith("_")), 6))
+        # Each step makes several copies of a term, so the node keeps the name.
+        if _NAME not in (known := {} if self.node is None else self.node.metadata):
+            names = (node.name().partition("Backward")[0] for node in chain(self.node))
+            # Private functions, such as the marks on a model's outputs, are not in every step's graph.
+            known[_NAME] = " of ".join(islice((name for name in names if not name.startswith("_")), 6))
+        return known[_NAME]
 
 
 class Scalars(TorchFunctionMode):

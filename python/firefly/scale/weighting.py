@@ -179,7 +179,7 @@ class Weighting:
     """False while firefly.scale itself runs a model, and weighs its loss."""
 
     def __init__(self, group: dist.ProcessGroup, device: torch.device) -> None:
-        self._group, self._device = group, device
+        self._group, self._device, self._is_dry_run = group, device, is_dry_run()
         self.rules = Rules()
         self.stated: Callable[[Any], Any] | None = None
         """The `weight=` of `Run.shard`."""
@@ -225,7 +225,7 @@ class Weighting:
     @contextmanager
     def following(self, batch: Any, samples: int) -> Iterator[None]:
         """The context of the loop's body, if a global batch for training is divided before the loop sees it."""
-        if not self.rules.exact or is_dry_run():
+        if not self.rules.exact or self._is_dry_run:
             yield
             return
         thorough = self._examines() or self._outputs.wants_marks
@@ -285,7 +285,7 @@ class Weighting:
         if self._group.size() == 1:
             return list(values)
         sums = _reduce(torch.tensor(values, dtype=torch.float64, device=self._device), [self._group])
-        return list(values) if is_dry_run() else sums.tolist()
+        return list(values) if self._is_dry_run else sums.tolist()
 
     def global_sum(self, statistics: torch.Tensor) -> torch.Tensor:
         """Sums, during a forward pass, statistics that the loss needs of the global batch."""
@@ -321,7 +321,7 @@ class Weighting:
         return output
 
     def _examines(self) -> bool:
-        return self.examined < _MAX_EXAMINED and not is_dry_run()
+        return self.examined < _MAX_EXAMINED and not self._is_dry_run
 
     @contextmanager
     def weighted(self, losses: Sequence[torch.Tensor]) -> Iterator[None]:
@@ -468,11 +468,11 @@ def _summary(terms: Sequence[Term], expected: float | None = None, statistics: b
 def _one_weight_fits(row: Sequence[float]) -> bool:
     """Takes the sum of all microbatches' summaries."""
     count, other, squares, pieces, own, own_squares, means, sums, constants, statistics = row
-    if means and not sums and not is_dry_run():
+    if means and not sums and not count and not is_dry_run():
         _require_labels(count)
     # By the Cauchy-Schwarz inequality, the two sides are equal only if all microbatches have the same ratio.
     alike = math.isclose(squares * count, other * other, rel_tol=1e-10) and own_squares * pieces == own * own
-    return is_dry_run() or (alike and not statistics and not (sums and (means or constants)))
+    return (alike and not statistics and not (sums and (means or constants))) or is_dry_run()
 
 
 def _term_weights(terms: Sequence[Term], everyone: Sequence[Counts], divisor: int) -> list[tuple[Term, float]]:
