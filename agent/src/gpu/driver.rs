@@ -39,9 +39,11 @@ pub(crate) struct Gpu {
 }
 
 impl Gpu {
-    /// Rounded, because the used and the free MiB do not always have the same sum.
+    /// The size on the data sheet. Error correction and the driver take up to a tenth: an L4 of 24 GiB reports 22.
     pub(crate) fn memory_gib(&self) -> Option<u32> {
-        Some(((self.readings[2]? + self.readings[3]?) / 1024.0).round() as u32)
+        let reported = ((self.readings[2]? + self.readings[3]?) / 1024.0).round() as u32;
+        let nominal = reported.checked_next_multiple_of(8)?;
+        Some(if nominal - reported <= nominal / 10 { nominal } else { reported })
     }
 }
 
@@ -233,6 +235,17 @@ fn recovery_action(rows: &str, uuid: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_gpu_has_the_memory_of_its_data_sheet() {
+        for (free_mib, gib) in
+            [(14_913, 16), (22_478, 24), (45_369, 48), (40_326, 40), (80_995, 80), (11_002, 11)]
+        {
+            let mut gpu = Gpu::default();
+            (gpu.readings[2], gpu.readings[3]) = (Some(4.0), Some(free_mib.into()));
+            assert_eq!(gpu.memory_gib(), Some(gib));
+        }
+    }
     use crate::gpu::mock::MockNode;
 
     #[test]

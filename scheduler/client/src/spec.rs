@@ -59,7 +59,7 @@ pub struct SpecArgs {
     #[arg(short = 'g', long, value_name = "GROUP", help_heading = "Resources")]
     pub group: Option<String> => optional(group),
 
-    /// GPUs on each node; the job sees only its own (CUDA_VISIBLE_DEVICES)
+    /// GPUs on each node; the job sees only its own [default: 1 with --gpu-type or --gpu-memory, otherwise 0]
     #[arg(
         long,
         default_value_t = 0,
@@ -465,8 +465,12 @@ fn absolute(directory: &str) -> Result<String> {
     Ok(path.into_os_string().into_string().map_err(|_| Usage(NOT_UTF8.into()))?)
 }
 
-/// Gives a job without a name the default one, and makes its paths absolute.
+/// Gives a job its default name and GPU, and makes its paths absolute.
 fn complete(spec: &mut JobSpec) -> Result<()> {
+    let hardware = scheduler_core::Hardware::from(spec.hardware.clone());
+    if !hardware.gpu_types.is_empty() || hardware.gpu_memory_bytes > 0 {
+        spec.gpus_per_node = spec.gpus_per_node.max(1);
+    }
     for path in [&spec.working_directory, &spec.output, &spec.error] {
         firefly_context::input::refuse_url(path.as_ref())?;
     }
@@ -609,6 +613,12 @@ mod tests {
         let parsed =
             Line::try_parse_from(format!("x {line}").split_whitespace()).map_err(|e| e.to_string())?;
         parsed.spec.to_spec(vec!["true".into()]).map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn a_job_that_describes_its_gpus_gets_one() {
+        let lines = ["--gpu-type h100", "--gpu-memory 1GiB", "--gpu-type h100 --gpus 2", "--constraint h100"];
+        assert_eq!(lines.map(|line| spec(line).unwrap().gpus_per_node), [1, 1, 2, 0]);
     }
 
     #[test]

@@ -167,6 +167,7 @@ mod finished;
 mod fit;
 mod forecast;
 mod hardware;
+mod hardware_choice;
 mod health;
 mod invariants;
 mod job;

@@ -42,7 +42,7 @@ pub struct NodeInfo {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub gpu_type: String,
     /// The memory of the smallest of them. 0 if it is unknown.
-    #[serde(default, skip_serializing_if = "crate::spec::is_default")]
+    #[serde(default)]
     pub gpu_memory_bytes: u64,
     /// The features that its operator has configured.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -607,8 +607,9 @@ impl Core {
              {large} large enough",
             counted(want, kind)
         ));
-        let models =
-            Vec::from_iter(self.gpu_choices(&job.spec).iter().map(|(model, n)| format!("{n} with {model}")));
+        let models = Vec::from_iter(
+            self.gpu_choices(&job.spec).iter().map(|(model, n)| format!("{n} with {model:?}")),
+        );
         if models.len() > 1 {
             let models = models.join(", ");
             lines.push(format!("without --mixed-gpus, its nodes need one GPU model; there are {models}"));

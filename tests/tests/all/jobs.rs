@@ -93,6 +93,12 @@ fn a_job_runs_only_on_a_node_with_its_labels() {
     for submit in [["run", "--constraint", "ib&(nvme|ssd)"], ["srun", "-C", "ib,nvme"]] {
         assert_eq!(cluster.ff(&[&submit[..], &["printenv", "FIREFLY_NODE_ID"]].concat()).ok(), "2\n");
     }
+    // A job file has the defaults of the command line.
+    let file = cluster.dir().join("job.toml");
+    std::fs::write(&file, "command = ['true']\nconstraint = 'ib'\nhold = true").unwrap();
+    let job = cluster.ff(&["job", "submit", "-f", file.to_str().unwrap()]).ok();
+    let directory = |job: &str| json(&cluster, &["job", "status", job])["working_directory"].clone();
+    assert_eq!(directory(job.trim()), directory("j1"));
     assert!(cluster.ff(&["job", "describe", "j1"]).ok().contains("constraint = \"ib&(nvme|ssd)\""));
     assert_eq!(cluster.ff(&["sinfo", "-hN", "-o", "%f"]).ok(), "(null)\nib,nvme\n");
     let refused = cluster.ff(&["run", "--constraint", "roce", "true"]);

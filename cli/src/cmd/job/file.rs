@@ -99,6 +99,9 @@ pub(super) fn to_submit(spec: &mut SpecArgs, file: Option<&PathBuf>, command: &[
             file.env.entry(name.to_owned()).or_insert(value);
         }
     }
+    if file.working_directory.is_empty() {
+        file.working_directory = mine.working_directory;
+    }
     let file = JobSpec { uid: mine.uid, gid: mine.gid, user: mine.user, umask: mine.umask, ..file };
     let mut job = spec.over(file)?;
     // In a Slurm job, `--export` has already chosen the variables.
