@@ -142,7 +142,8 @@ mod tests {
         b.run(blocker);
         let waiting = b.submit_spec(job(2, ""));
         assert_eq!(b.state(waiting), JobState::Pending);
-        assert!(b.core.why(waiting, b.now).join("\n").contains("--mixed-gpus"));
+        let why = b.core.why(waiting, b.now).join("\n");
+        assert!(why.contains("--mixed-gpus") && why.contains("it has only 0 GPUs free"), "{why}");
         let mixed = b.submit_spec(JobSpec { priority: 1, ..job(2, "mixed-gpus") });
         assert!(nodes_of(&b, mixed).contains(&2));
     }

@@ -701,7 +701,7 @@ fn shortage(wanted: &Amount, free: &Amount) -> String {
         (wanted.tmp_bytes > free.tmp_bytes, format!("{} for /tmp", ByteSize(free.tmp_bytes))),
     ];
     let short = Vec::from_iter(short.into_iter().filter_map(|(is_short, text)| is_short.then_some(text)));
-    if short.is_empty() { String::new() } else { format!("; free are only {}", short.join(" and ")) }
+    if short.is_empty() { String::new() } else { format!("; it has only {} free", short.join(" and ")) }
 }
 
 fn node_names(nodes: &BTreeSet<NodeId>) -> String {
