@@ -142,12 +142,13 @@ def _is_users_code(path: str, working_directory: str) -> bool:
         return False
     while path != os.sep:
         path = os.path.dirname(path)
-        if path == working_directory or any(os.path.exists(os.path.join(path, name)) for name in _PROJECT_FILES):
+        is_project = any(os.path.exists(os.path.join(path, name)) for name in _PROJECT_FILES)
+        if is_project or _is_below(working_directory, path):
             return True
         name = os.path.basename(path)
         if name.startswith(".") or any(word in name for word in _GENERATED):
-            break
-    return False
+            return False
+    return True
 
 
 def _watch_modules() -> None:

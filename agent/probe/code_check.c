@@ -4,7 +4,7 @@
 // program, the settings that it opens or has as arguments, the scripts that a shell reads, and Python's modules.
 //
 // A file is edited if it has changed between the first attempt and this one, and no attempt has used its content.
-// Jobs also generate scripts and settings, so those count only if an attempt has used a version from before the job,
+// Jobs also generate such files, so they count only if an attempt has used a version from before the job,
 // and none has written to them.
 
 #include "preload.h"
@@ -124,14 +124,16 @@ static void check(const char *name, enum use use) {
     const char *key = format(of_path, numbers[0]), *content = format(of_content, numbers[1]);
     // Unlike the modification time, this one also shows a file that was copied or moved into place.
     long long changed_ms = found.stx_ctime.tv_sec * 1000 + found.stx_ctime.tv_nsec / 1000000;
-    int is_input = use == IMPORT || !has_records || (strstr(earlier, key) && !was_written);
+    // A project's modules can fill the list, so that some have no checksums.
+    int is_unknown = !has_records || (use == IMPORT && strlen(earlier) > sizeof earlier * 3 / 4);
+    int is_input = is_unknown || (strstr(earlier, key) && !was_written);
     if (is_input && since_ms < changed_ms && changed_ms <= until_ms && !strstr(earlier, content)) {
         stpcpy(path + strlen(path), "\n");
         record("/code-edited", path);
         sleep(SHIM_TIMEOUT_S), _exit(126);
     }
     record("/code-digests", content);
-    if (use == READ && changed_ms <= since_ms) record("/code-digests", key);
+    if (changed_ms <= since_ms) record("/code-digests", key);
 }
 
 static int is_python_archiving(void) {

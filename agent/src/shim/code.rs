@@ -103,9 +103,10 @@ pub(super) fn exempt_sessions(env: &mut BTreeMap<String, String>) {
 }
 
 pub(super) fn change_message(prepare: &Prepare, path: &str) -> String {
+    let advice = if prepare.snapshot.is_empty() { ", or submit with --snapshot" } else { "" };
     format!(
         "cannot restart the job: {} has changed since its first attempt; run `ff job requeue j{}` to continue with \
-         the new code, or submit with --snapshot",
+         the new code{advice}",
         crate::check_result::clean(path),
         prepare.job
     )

@@ -166,7 +166,7 @@ impl Tree {
             member.command = command_lines.next().unwrap_or_default();
             member.kind = classify(&member.name, &member.command, is_trainer);
             member.polls = member.kind != Kind::LoaderWorker && has_file("polls");
-            member.is_waiting = member.kind == Kind::Other && is_waiting(member.process.pid);
+            member.is_waiting = member.kind == Kind::Other && is_waiting(member);
             member.input = pipe(member.process.pid, 0);
             member.outputs = [1, 2].into_iter().filter_map(|fd| pipe(member.process.pid, fd)).collect();
         }
@@ -222,7 +222,8 @@ pub(crate) fn is_running(process: Process) -> bool {
 }
 
 /// Whether a thread or an event loop of a process waits for a child, or the process sleeps as between checks of one.
-fn is_waiting(pid: i32) -> bool {
+fn is_waiting(member: &Member) -> bool {
+    let (pid, catches_exits) = (member.process.pid, member.caught >> (libc::SIGCHLD - 1) & 1 == 1);
     let entries = |name| std::fs::read_dir(format!("/proc/{pid}/{name}")).into_iter().flatten().flatten();
     let channel = |thread: &Path| std::fs::read_to_string(thread.join("wchan")).unwrap_or_default();
     let main = channel(format!("/proc/{pid}").as_ref());
@@ -230,7 +231,7 @@ fn is_waiting(pid: i32) -> bool {
         |fd: DirEntry| fd.path().read_link().is_ok_and(|to| to.as_os_str() == "anon_inode:[pidfd]");
     main.contains("nanosleep")
         || entries("task").any(|thread| channel(&thread.path()) == "do_wait")
-        || (main.contains("poll") && entries("fd").any(is_pidfd))
+        || (main.contains("poll") && (catches_exits || entries("fd").any(is_pidfd)))
 }
 
 /// The identity of the pipe that a process has open at a descriptor.

@@ -325,8 +325,9 @@ pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
             spec.snapshot |= spec.workdir.is_some() && !spec.no_snapshot && !original.snapshot.is_empty();
             let repeated = |pin| scheduler_client::repeated_pin(pin, !spec.after.is_empty());
             original.pins = original.pins.into_iter().map(repeated).collect();
+            let snapshot = if spec.workdir.is_none() { original.snapshot.clone() } else { String::new() };
             let spec = scheduler_client::OutputMode::File.apply(spec.over(original)?);
-            let id = scheduler_client::resubmit(&context, spec).await?;
+            let id = scheduler_client::resubmit(&context, spec, &snapshot).await?;
             run::announce(id, global.json)
         }
         JobCommand::Policy { reload, .. } => policy(&mut scheduler, reload, global.json).await,

@@ -265,22 +265,26 @@ async fn resolve_image(context: &Context, spec: &mut JobSpec) -> Result<()> {
 
 /// Submits a job, after taking its code snapshot if it asks for one.
 pub async fn submit(context: &Context, spec: JobSpec) -> Result<JobId> {
-    submit_as(context, spec, false).await
+    submit_as(context, spec, None).await
 }
 
-/// Submits an earlier job's specification. The new job gets its own copy of that job's code snapshot.
-pub async fn resubmit(context: &Context, spec: JobSpec) -> Result<JobId> {
-    submit_as(context, spec, true).await
+/// Submits an earlier job's specification. The new job gets its own copy of that job's code `snapshot`.
+pub async fn resubmit(context: &Context, spec: JobSpec, snapshot: &str) -> Result<JobId> {
+    submit_as(context, spec, Some(snapshot)).await
 }
 
-async fn submit_as(context: &Context, mut spec: JobSpec, is_rerun: bool) -> Result<JobId> {
+async fn submit_as(context: &Context, mut spec: JobSpec, earlier: Option<&str>) -> Result<JobId> {
     crate::pins::resolve(context, &mut spec)?;
     resolve_image(context, &mut spec).await?;
     let snapshot = if spec.snapshot == NEW_SNAPSHOT {
-        Box::pin(Snapshot::take(context, &mut spec)).await?
-    } else if is_rerun && !spec.snapshot.is_empty() {
+        Box::pin(Snapshot::take(context, &mut spec, earlier.unwrap_or_default())).await?
+    } else if earlier.is_some() && !spec.snapshot.is_empty() {
         Box::pin(Snapshot::renew(context, &mut spec)).await?
     } else {
+        // Slurm's commands cannot take a code snapshot, so a refusal would leave them no way to wait.
+        if spec.snapshot.is_empty() && !spec.slurm {
+            Box::pin(scheduler_files::dependency_snapshots(context, &spec)).await?;
+        }
         return send(context, spec).await;
     };
     let user = spec.user.clone();

@@ -27,6 +27,7 @@ mod tools;
 mod worktree;
 
 pub use delegation::{PreparedImport, request_removal, serve};
+pub use dependencies::snapshots as dependency_snapshots;
 pub use images::{Image, Images, has_images, image_name, resolve};
 pub use options::ImportOptions;
 pub use removal::Removal;

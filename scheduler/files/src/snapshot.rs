@@ -57,8 +57,9 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Copies the job's working directory, and makes the job run in the copy.
-    pub async fn take(context: &Context, spec: &mut JobSpec) -> Result<Self> {
+    /// Copies the job's working directory, and makes the job run in the copy. A rerun keeps the dependencies of the
+    /// snapshot that it has `replaced`.
+    pub async fn take(context: &Context, spec: &mut JobSpec, replaced: &str) -> Result<Self> {
         // A job file need not name a directory.
         if spec.working_directory.is_empty() {
             spec.working_directory = std::env::current_dir()?.display().to_string();
@@ -78,7 +79,7 @@ impl Snapshot {
         let (storage, earlier) = Storage::open(context, "ff run").await.with_context(failed)?;
         let (path, summary) = (new_path(), summary(tree.files.len(), tree.bytes));
         let mut snapshot = Self { storage, earlier, path, record, summary };
-        match snapshot.fill(context, &source, &tree).await {
+        match snapshot.fill(context, &source, &tree, replaced).await {
             Ok(links_ignored) => mark_shared_environment(spec, &source, &tree, links_ignored),
             Err(error) => {
                 snapshot.discard().await;
@@ -96,8 +97,21 @@ impl Snapshot {
     }
 
     /// Returns whether the copy has links to the ignored files.
-    async fn fill(&mut self, context: &Context, source: &Path, tree: &Worktree) -> Result<bool> {
+    async fn fill(
+        &mut self,
+        context: &Context,
+        source: &Path,
+        tree: &Worktree,
+        replaced: &str,
+    ) -> Result<bool> {
         let (fs, path) = (&self.storage, &self.path);
+        // The record of another user's job is not readable, and neither is the output of its dependencies.
+        if self.record.dependencies.is_empty()
+            && !replaced.is_empty()
+            && let Ok(record) = fs.read(Path::new(replaced).with_extension("json")).await
+        {
+            self.record.dependencies = serde_json::from_slice::<Record>(&record)?.dependencies;
+        }
         match optional(fs.attributes(SNAPSHOTS).await)? {
             Some(_) => {}
             None if has_cluster_secret(context) => fs.create_layout(&[]).await.with_context(|| {
@@ -187,14 +201,20 @@ impl Snapshot {
                 }
             }
         }
-        let mut restored = Vec::new();
+        let (mut restored, mut missing) = (Vec::new(), Vec::from_iter(missing));
+        // A directory must precede its entries.
+        missing.sort_by_key(|inode| record.origins.get(inode).map(|origin| &origin.name));
         for inode in missing {
             // Records of 0.5.0 have no names.
-            let Some(Origin { name, is_dir, identity }) = record.origins.get(&inode) else {
+            let Some(Origin { name, is_dir, identity, link }) = record.origins.get(&inode) else {
                 bail!("some of its files have been changed or removed; {ADVICE}");
             };
             if *is_dir {
                 fs.create_dir_all(path.join(name), 0o755).await?;
+                continue;
+            }
+            if let Some(link) = link {
+                fs.symlink(link.as_ref(), &path.join(name)).await?;
                 continue;
             }
             let current = source.join(name).symlink_metadata().ok().map(|file| snapshot::identity(&file));
@@ -234,8 +254,12 @@ impl Snapshot {
             let name = path.strip_prefix(&self.path)?;
             self.record.files.insert(identity(&file));
             let identity = identities.get(name).copied();
+            let link = match file.is_link {
+                true => self.storage.read_link(&path).await?.into_os_string().into_string().ok(),
+                false => None,
+            };
             let origin =
-                name.to_str().map(|name| Origin { name: name.into(), is_dir: file.is_dir, identity });
+                name.to_str().map(|name| Origin { name: name.into(), is_dir: file.is_dir, identity, link });
             self.record.origins.extend(origin.map(|origin| (file.inode, origin)));
         }
         if !self.record.dependencies.is_empty() {

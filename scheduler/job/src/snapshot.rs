@@ -43,4 +43,6 @@ pub struct Origin {
     pub is_dir: bool,
     /// That of the original, if it is a regular file.
     pub identity: Option<Identity>,
+    /// The text of the copy, if it is a link.
+    pub link: Option<String>,
 }

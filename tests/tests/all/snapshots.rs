@@ -48,8 +48,8 @@ fn a_snapshot_gets_the_output_of_its_dependencies_or_is_refused() {
         return;
     }
     let (cluster, mount) = mounted_cluster();
-    let text = "mkdir a; cd a; echo stale > tracked; echo '*.pt' > .gitignore
-        ff job submit --hold --snapshot sh -c 'echo fresh > tracked; mkdir out; echo 1 > out/a.pt; ln -s out/a.pt last' >&2
+    let text = "mkdir a; cd a; echo stale > tracked; echo '*.pt' > .gitignore; touch ignored.pt
+        ff job submit --hold --snapshot sh -c 'echo fresh > tracked; mkdir out; echo 1 > out/a.pt; ln -s out/a.pt last; rm *.pt; touch ignored.pt' >&2
         echo edited > code
         ff job submit --snapshot --after j1 -n 2 sh -c 'cat tracked last code > seen$RANK' >&2
         ff job submit --snapshot --after j2 sh -c 'cat seen0 seen1; echo 2 >> out/a.pt; cat last' >&2
@@ -64,6 +64,12 @@ fn a_snapshot_gets_the_output_of_its_dependencies_or_is_refused() {
         run("ff job resume j5 >&2; ff job wait j5 >&2; ff run --snapshot --after j5 cat tracked").ok(),
         "live\n"
     );
+    assert_eq!(
+        run("ff job wait $(ff job rerun --snapshot j2 -- cat tracked) >&2; ff job logs j7 | grep -c fresh")
+            .ok(),
+        "2\n"
+    );
+    run("ff job submit --after j1 true").fails(1, "it writes into its code snapshot");
 }
 
 #[test]
@@ -239,6 +245,7 @@ fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
     let (cluster, mount) = mounted_cluster();
     // Each job's first attempt waits for an edit and fails. A later one prints its version.
     let project = "echo 'V = 1' > model.py; echo 'a: 1' > run.yaml; echo 'import model' > unused.py
+        mkdir $PWD.lib; touch $PWD.lib/library.py; export PYTHONPATH=$PWD.lib
         echo '. ./vars' > task1.sh; mkdir last; touch last/c.yaml unused.yaml vars hydra.yaml log.yaml state.yaml moved.yaml; echo {} > ds_1.json
         echo 'n=1; bash task$n.sh || true; python3 -Sc 0 --deepspeed ds_$n.json
               python3 -Sc 0 state.yaml moved.yaml; echo $FIREFLY_EPOCH > new; cp new state.yaml
@@ -246,6 +253,7 @@ fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
               python3 -Sc 0 last/c.yaml; cp -r last next; rm -r last; mv next last; truncate -s +1 last/c.yaml
               cp unused.* last; python3 -Sc \"import shutil; shutil.copy(\\\"unused.yaml\\\", \\\"last\\\")\"' > inner.sh
         echo 'import model, sys; sys.path.append(\"cache\"); import generated; print(model.V)' > train.py
+        echo 'import library, os; os.path.exists(\"go\") and __import__(\"late\"); open(\"late.py\", \"a\")' >> train.py
         echo 'open(\"hydra.yaml\"); print(open(\"log.yaml\").read(), file=open(\"log.yaml\", \"a\"))' >> train.py
         echo '[ -e cache ] || { mkdir cache; touch cache/generated.py; } ; python3 train.py; . ./inner.sh
               [ $FIREFLY_EPOCH != 1 ] || { touch started; until [ -e go ]; do sleep 0.05; done; exit 1; }' > run.sh";
@@ -259,6 +267,7 @@ fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
         ("computed", "", "echo >> task1.sh", Some("task1.sh")),
         ("sourced", "", "echo >> vars", Some("vars")),
         ("opened", "", "echo >> hydra.yaml", Some("hydra.yaml")),
+        ("outside", "", "echo >> ../outside.lib/library.py", Some("library.py")),
         ("json", "", "echo >> ds_1.json", Some("ds_1.json")),
         ("same", "", "chmod +x *; touch *.py *.sh *.yaml; cp model.py new; mv new model.py", None),
         ("settings", "", "echo 'a: 2' > run.yaml", Some("run.yaml")),
