@@ -3,7 +3,9 @@
 //! They are copied and not linked, so that a job can overwrite its input without changing the results of another.
 
 use firefly_types::ByteSize;
-use scheduler_job::snapshot::{BYTECODE, DEPENDENCIES_FILE, MAX_BYTES, MAX_FILES, PIXI, Record, identity};
+use scheduler_job::snapshot::{
+    BYTECODE, DEPENDENCIES_FILE, Identity, MAX_BYTES, MAX_FILES, PIXI, Record, identity,
+};
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
@@ -21,13 +23,26 @@ pub(super) fn add_outputs(snapshot: &Path, places: &[PathBuf], can_clone: bool) 
     }
     let list = File::options().read(true).write(true).open(path)?;
     list.lock()?;
-    let mut outputs = Outputs::new();
-    for id in io::read_to_string(&list)?.lines() {
+    if list.metadata()?.len() == 0 {
+        return Ok(());
+    }
+    let record: Record = serde_json::from_str(&io::read_to_string(&list)?)?;
+    let (own, mut outputs) = (originals(&record), Outputs::new());
+    for id in &record.dependencies {
         // The snapshot of a forgotten job is gone if that job has written nothing.
         if let Some(dir) = places.iter().map(|place| place.with_file_name(id)).find(|dir| dir.exists()) {
-            find_outputs(&dir, &mut outputs).map_err(|error| about(&dir, &error))?;
+            let record = read_record(&dir).map_err(|error| about(&dir, &error))?;
+            find_outputs(&dir, &record, &mut outputs).map_err(|error| about(&dir, &error))?;
+            // A file that the user has changed since then stays.
+            for (name, _) in originals(&record).iter().filter(|(name, file)| own.get(*name) == Some(file)) {
+                if is_missing(&dir.join(name)) && !is_missing(&snapshot.join(name)) {
+                    fs::remove_file(snapshot.join(name)).map_err(|error| about(name, &error))?;
+                }
+            }
         }
     }
+    // The user's later edit counts, as it would in a shared directory.
+    outputs.retain(|name, (_, file)| own.get(name).is_none_or(|original| original.2 <= identity(file).2));
     if !can_clone && outputs.values().map(|(_, file)| file.len()).sum::<u64>() > MAX_BYTES {
         return Err(excess(&ByteSize(MAX_BYTES).to_string()));
     }
@@ -47,17 +62,28 @@ fn excess(limit: &str) -> io::Error {
     ))
 }
 
+fn is_missing(path: &Path) -> bool {
+    path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound)
+}
+
+fn read_record(snapshot: &Path) -> io::Result<Record> {
+    match fs::read(snapshot.with_extension("json")) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Err(io::Error::other(
+            "its job has been forgotten, so its output cannot be told from its code; copy the output into the \
+             working directory, and submit again",
+        )),
+        read => Ok(serde_json::from_slice(&read?)?),
+    }
+}
+
+/// The regular files of the working directory that were copied into a snapshot.
+fn originals(record: &Record) -> BTreeMap<PathBuf, Identity> {
+    let copies = record.origins.values().filter(|origin| origin.link.is_none());
+    copies.filter_map(|origin| Some((origin.name.clone().into(), origin.identity?))).collect()
+}
+
 /// Adds the entries that were not copied into a snapshot. As in a shared directory, the newest of one name counts.
-fn find_outputs(snapshot: &Path, outputs: &mut Outputs) -> io::Result<()> {
-    let record: Record = match fs::read(snapshot.with_extension("json")) {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            return Err(io::Error::other(
-                "its job has been forgotten, so its output cannot be told from its code; copy the output into the \
-                 working directory, and submit again",
-            ));
-        }
-        read => serde_json::from_slice(&read?)?,
-    };
+fn find_outputs(snapshot: &Path, record: &Record, outputs: &mut Outputs) -> io::Result<()> {
     let mut dirs = vec![PathBuf::new()];
     while let Some(dir) = dirs.pop() {
         for entry in snapshot.join(&dir).read_dir()? {

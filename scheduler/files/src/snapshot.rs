@@ -263,8 +263,7 @@ impl Snapshot {
             self.record.origins.extend(origin.map(|origin| (file.inode, origin)));
         }
         if !self.record.dependencies.is_empty() {
-            let list = self.record.dependencies.join("\n");
-            self.storage.write(self.path.join(DEPENDENCIES_FILE), list.as_bytes()).await?;
+            self.storage.write(self.path.join(DEPENDENCIES_FILE), &serde_json::to_vec(&self.record)?).await?;
             self.storage.sync().await?;
         }
         Ok(())

@@ -12,7 +12,8 @@ pub const MAX_BYTES: u64 = 1 << 30;
 pub const BYTECODE: &str = "__pycache__";
 /// Each pixi command installs the project into the environments in this directory, so a snapshot gets its own.
 pub const PIXI: &str = ".pixi";
-/// The file in a snapshot with one of [`Record::dependencies`] in each line. It is emptied once their output is copied.
+/// A copy of the [`Record`] in a snapshot with dependencies, whose job may start before `ID.json` exists. It is emptied
+/// once their output is copied.
 pub const DEPENDENCIES_FILE: &str = ".firefly-dependencies";
 
 /// A file's inode, size and modification time.

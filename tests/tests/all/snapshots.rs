@@ -64,12 +64,15 @@ fn a_snapshot_gets_the_output_of_its_dependencies_or_is_refused() {
         run("ff job resume j5 >&2; ff job wait j5 >&2; ff run --snapshot --after j5 cat tracked").ok(),
         "live\n"
     );
-    assert_eq!(
-        run("ff job wait $(ff job rerun --snapshot j2 -- cat tracked) >&2; ff job logs j7 | grep -c fresh")
-            .ok(),
-        "2\n"
-    );
+    let rerun = "ff job wait $(ff job rerun --snapshot j2 -- cat last tracked) >&2; ff job logs --rank 1 j7";
+    assert_eq!(run(&format!("{rerun} | sed 's/.* //'")).ok(), "1\nlive\n");
     run("ff job submit --after j1 true").fails(1, "it writes into its code snapshot");
+
+    // A dependency's deletions apply, and the user's later edits outrank its changes.
+    let text = "mkdir ../b; cd ../b; echo old | tee gone back edited > written
+        first=$(ff job submit --snapshot sh -c 'rm gone back; echo job | tee edited > written'); ff job wait $first >&2
+        echo user | tee back > edited; ff run --snapshot --after $first grep -r . . | sort";
+    assert_eq!(run(text).ok(), "./back:user\n./edited:user\n./written:job\n");
 }
 
 #[test]
