@@ -206,20 +206,33 @@ __attribute__((constructor)) static void find_next_functions(void) {
     if (dlsym) next_rename = dlsym(RTLD_NEXT, "rename"), next_renameat2 = dlsym(RTLD_NEXT, "renameat2");
 }
 
-static int note_rename(int result, int directory, const char *to) {
-    if (!result && until_ms && directory == AT_FDCWD) check_opened(to, O_WRONLY), check(to, WRITE_DIRECTORY);
-    return result;
+// This asks the kernel's cache only. On fs3, the attributes of a renamed file would wait until the rename is committed.
+static int is_directory(int directory, const char *path) {
+    struct statx found;
+    int flags = AT_STATX_DONT_SYNC | AT_SYMLINK_NOFOLLOW, saved = *__errno_location();
+    int is_known = until_ms && !syscall(SYS_statx, directory, path, flags, STATX_TYPE, &found);
+    *__errno_location() = saved;
+    return is_known && (found.stx_mode & 0170000) == 0040000;
+}
+
+static int note_rename(int result, int was_directory, int directory, const char *to) {
+    if (result || !until_ms || directory != AT_FDCWD) return result;
+    if (was_directory) check(to, WRITE_DIRECTORY); else check_opened(to, O_WRONLY);
+    return 0;
 }
 
 // `mv` calls this one.
 int renameat2(int from_directory, const char *from, int directory, const char *to, unsigned flags) {
+    int was_directory = is_directory(from_directory, from);
     int result = next_renameat2 ? next_renameat2(from_directory, from, directory, to, flags)
                                 : syscall(SYS_renameat2, from_directory, from, directory, to, flags);
-    return note_rename(result, directory, to);
+    return note_rename(result, was_directory, directory, to);
 }
 
 int rename(const char *from, const char *to) {
-    return next_rename ? note_rename(next_rename(from, to), AT_FDCWD, to) : renameat2(AT_FDCWD, from, AT_FDCWD, to, 0);
+    if (!next_rename) return renameat2(AT_FDCWD, from, AT_FDCWD, to, 0);
+    int was_directory = is_directory(AT_FDCWD, from);
+    return note_rename(next_rename(from, to), was_directory, AT_FDCWD, to);
 }
 
 int open64(const char *path, int flags, ...) {
