@@ -4,9 +4,8 @@ import os
 import sys
 
 import pytest
-from test_fsspec import FF, ff, start_cluster
-
 from firefly.client import Job, JobError, submit
+from test_fsspec import FF, ff, start_cluster
 
 # It loads `firefly.job` without torch, whose import would take most of the test's time.
 TRAINER = """
@@ -50,7 +49,7 @@ def test_a_job_that_does_not_succeed_raises_its_cause():
 
 
 @pytest.mark.parametrize(
-    ("options", "cause"), [({"gpu": 1}, "'--gpu'"), ({"time_limit": 60}, "60s"), ({"gpu_type": "b200"}, "b200")]
+    ("options", "cause"), [({"gpu": 1}, "'--gpu'"), ({"time_limit": 60}, "60s"), ({"constraint": "b200"}, "b200")]
 )
 def test_a_refusal_raises_its_cause(options, cause):
     with pytest.raises(JobError, match=cause):

@@ -205,14 +205,16 @@ fn run_programs(seeds: std::ops::Range<u64>, nodes: &str, queue: usize) {
             Some(Member::new(Communicator::create(&config, &store).unwrap(), gpu))
         })
     };
-    let program_end = Barrier::new(RANKS);
+    let all_ranks = Barrier::new(RANKS);
     let run_rank = |rank| {
         let gpu = Gpu::new(queue);
         let mut members = form(rank, seeds.start, &gpu);
         for seed in seeds.clone() {
+            // An abort would also fail a slower rank that is still forming its groups.
+            all_ranks.wait();
             let has_aborted = run_program(seed, rank, &gpu, &members, &kernels);
-            // The next program's abort would also fail a slower rank's collectives of this one.
-            program_end.wait();
+            // A slower rank's collectives must end before their groups are replaced.
+            all_ranks.wait();
             if has_aborted {
                 // A broken group lingers for a moment.
                 let broken = std::mem::replace(&mut members, form(rank, seed + 1, &gpu));
