@@ -275,17 +275,3 @@ proptest! {
         prop_assert_eq!(naive_agrees(nodes, &ops), Ok(()));
     }
 }
-
-#[test]
-fn a_job_is_backfilled_beside_an_equal_one_that_started_moments_earlier() {
-    for (seconds, expected) in [(2, JobState::Starting), (11, JobState::Pending)] {
-        let mut b = bench(2, Policy::default());
-        let limited = |nodes| JobSpec { time_limit_ms: HOUR, ..firm(nodes, "ann", 0) };
-        let first = b.submit_spec(limited(1));
-        b.run(first);
-        b.submit_spec(limited(2));
-        b.wait(seconds);
-        let second = b.submit_spec(limited(1));
-        assert_eq!(b.state(second), expected);
-    }
-}

@@ -37,8 +37,6 @@ use std::time::Duration;
 /// How many times as many nodes a head wants as whoever takes some of those that it waits for: to a smaller
 /// one each is dear.
 const PASSED: u32 = 4;
-/// How long a backfilled job's time limit may extend past the head's reserved start, except under EASY backfill.
-const MAX_OVERRUN_MS: u64 = 10_000;
 
 /// Who is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -412,10 +410,7 @@ impl Core {
     fn ends_in_time(&self, id: JobId, now: Now) -> bool {
         let Some(job) = self.jobs.get(&id) else { return false };
         let left = job.unused_limit_ms();
-        // The nodes of a job are released one by one, which must not keep the second of two equal jobs out.
-        let tolerance =
-            if self.policy.backfill == Backfill::Easy { 0 } else { MAX_OVERRUN_MS.min(left / 100) };
-        let ends = now.mono.after(Duration::from_millis(left - tolerance));
+        let ends = now.mono.after(Duration::from_millis(left));
         let shadow = self.reservations.get(&job.spec.group).and_then(|r| r.shadow);
         job.spec.time_limit_ms > 0 && shadow.is_some_and(|s| ends <= s)
     }
