@@ -54,7 +54,7 @@ class EqualityChecks:
         self._signature: Signature | None = None
         self.has_changed = False
         """Whether this rank has seen a new signature that the others do not know of."""
-        self._any_changed = self._is_requested = False
+        self._any_changed = self._is_requested = self._was_tried = False
         if weighting.rules.exact and (plan.dp > 1 or plan.pp > 1 or plan.microbatch):
             self._trial = Trial(parts, plan, mesh["dp"].get_group(), device, weighting)
             for part in parts:
@@ -139,7 +139,8 @@ class EqualityChecks:
         self._latest = run_trial
         # A loop over the script's own loader has no end of a batch.
         self.after_batch()
-        if self.updates >= self._next_trial:
+        self._was_tried = self.updates >= self._next_trial
+        if self._was_tried:
             self._last_trial = self.updates
             self._next_trial = self.updates + min(3 * (self.updates + 1), _MAX_TRIAL_INTERVAL)
             run_trial()
@@ -147,7 +148,7 @@ class EqualityChecks:
     def _end(self, signature: Signature) -> None:
         if (found := signature.finish()) not in self._signatures and len(self._signatures) < _MAX_SIGNATURES:
             self._signatures.add(found)
-            self.has_changed |= self.updates > self._last_trial
+            self.has_changed |= not self._was_tried
 
     def _has_time_first_layers(self) -> bool:
         return any(getattr(each, "batch_first", True) is False for part in self._parts for each in part.modules())
