@@ -133,6 +133,26 @@ impl Default for CheckSettings {
     }
 }
 
+/// The name and the GPUs that a node reports in place of its real ones, for trying a scheduling policy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Simulation {
+    /// Name of the node. Default: the host name.
+    pub name: String,
+    /// Number of simulated GPUs, on which programs cannot compute. Default: 0.
+    pub gpus: u32,
+    /// Their model. Default: `simulated`.
+    pub gpu_type: String,
+    /// Memory of each. Default: 80 GiB.
+    pub gpu_memory: ByteSize,
+}
+
+impl Default for Simulation {
+    fn default() -> Self {
+        Self { name: String::new(), gpus: 0, gpu_type: "simulated".into(), gpu_memory: ByteSize(80 << 30) }
+    }
+}
+
 /// How to run an agent.
 #[derive(Clone, Debug)]
 pub struct AgentConfig {
@@ -173,6 +193,8 @@ pub struct AgentConfig {
     pub boot_mounts: fn(&str) -> Vec<PathBuf>,
     /// The directory whose `dev`, `proc` and `sys` describe the GPUs. It is `/` except in tests.
     pub gpu_root: PathBuf,
+    /// What the node reports in place of its real name and GPUs.
+    pub simulation: Option<Simulation>,
 }
 
 impl AgentConfig {
@@ -197,6 +219,7 @@ impl AgentConfig {
             cluster_dir: PathBuf::new(),
             boot_mounts: |_| Vec::new(),
             gpu_root: "/".into(),
+            simulation: None,
         }
     }
 }

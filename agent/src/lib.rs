@@ -75,7 +75,7 @@ mod user;
 mod worker;
 
 pub use agent::{Running, serve};
-pub use config::{AgentConfig, CheckSettings, JobLimits, Place};
+pub use config::{AgentConfig, CheckSettings, JobLimits, Place, Simulation};
 pub use error::AgentError;
 pub use gpu::validate_gpus;
 pub use observe::fuzzing;

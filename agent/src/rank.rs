@@ -12,7 +12,7 @@ use crate::enforcer::{Confinement, Enforcer};
 use crate::error::AgentError;
 use crate::features::Feature;
 use crate::files::{self, Imports, Prepare, State, Status};
-use crate::gpu::{EXPECTED_VARIABLE, GpuTracker};
+use crate::gpu::{EXPECTED_VARIABLE, GpuSummary, GpuTracker};
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::memory_checkpoints::MemoryCheckpoints;
@@ -219,7 +219,7 @@ impl Ranks {
     }
 
     /// Updates the GPU inventory, and returns the number and the type of its devices.
-    pub(crate) fn refresh_gpus(&mut self) -> (u32, String, u32) {
+    pub(crate) fn refresh_gpus(&mut self) -> GpuSummary {
         self.gpus.refresh(&self.pulse.gpus, &self.pulse.checks, self.any_runs());
         self.pulse.unavailable.set(Feature::GpuIsolation, self.gpus.isolation_obstacle());
         self.gpus.summary()
@@ -313,7 +313,7 @@ impl Ranks {
             self.enforcer.confine(key, &order, &gpus.denied_minors);
         let mut spec = order.spec.unwrap_or_default();
         if spec.validates {
-            spec.env.insert(EXPECTED_VARIABLE.into(), self.gpus.expected().to_string());
+            spec.env.insert(EXPECTED_VARIABLE.into(), self.gpus.expected_by_validation().to_string());
         }
         let mut secrets = Secrets::take(&mut spec);
         if !order.job_token.is_empty() {

@@ -32,7 +32,9 @@ pub(crate) struct Host {
 
 impl Host {
     pub(crate) fn find_out(config: &AgentConfig) -> Self {
-        let name = firefly_types::procfs::host_name().unwrap_or_default();
+        let simulated =
+            config.simulation.as_ref().map(|node| node.name.clone()).filter(|name| !name.is_empty());
+        let name = simulated.or_else(firefly_types::procfs::host_name).unwrap_or_default();
         let cores = std::thread::available_parallelism().map_or(1, |n| u32::try_from(n.get()).unwrap_or(1));
         let incarnation = u64::try_from(sys::boottime().as_nanos()).unwrap_or(0);
         // A single-machine cluster moves with its state directory.
@@ -70,9 +72,9 @@ pub(crate) async fn attach(
         address: config.address.clone(),
         cores: host.cores,
         memory_bytes: ranks.enforcer.memory_bytes(),
-        gpus: gpus.0,
-        gpu_type: gpus.1.clone(),
-        gpu_memory_bytes: u64::from(gpus.2) << 30,
+        gpus: gpus.count,
+        gpu_type: gpus.model.clone(),
+        gpu_memory_bytes: u64::from(gpus.memory_gib) << 30,
         labels: config.labels.clone(),
         incarnation: host.incarnation,
         running: ranks.inventory(),

@@ -29,6 +29,7 @@ const TABLES: &[(&str, &str, &str)] = &[
     ("[agent]", SERVE, "AgentSection"),
     ("[agent.limits]", AGENT, "JobLimits"),
     ("[agent.checks]", AGENT, "CheckSettings"),
+    ("[agent.simulation]", AGENT, "Simulation"),
     ("[net], in a node's file and in cluster.toml", "net/src/fabric.rs", "NetOptions"),
     ("[net.storage], [net.control], [net.collective]", "net/src/fabric.rs", "Class"),
     (

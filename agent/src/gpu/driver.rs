@@ -2,6 +2,7 @@
 //! process, so a hung driver blocks only the thread that waits for it.
 
 use crate::check_result::clean;
+use crate::config::Simulation;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
@@ -39,6 +40,20 @@ pub(crate) struct Gpu {
 }
 
 impl Gpu {
+    /// Its utilisation is unknown, so that no job is stopped for leaving it idle.
+    fn simulated(simulation: &Simulation, index: u32) -> Self {
+        let free_mib = (simulation.gpu_memory.0 >> 20) as f64;
+        Self {
+            index,
+            uuid: format!("GPU-simulated-{}-{index}", simulation.name),
+            readings: [None, None, Some(0.0), Some(free_mib), None, None, None],
+            address: format!("0000:{index:02x}:00.0"),
+            name: simulation.gpu_type.clone(),
+            minor: Some(index),
+            ..Self::default()
+        }
+    }
+
     /// The size on the data sheet. Error correction and the driver take up to a tenth: an L4 of 24 GiB reports 22.
     pub(crate) fn memory_gib(&self) -> Option<u32> {
         let reported = ((self.readings[2]? + self.readings[3]?) / 1024.0).round() as u32;
@@ -83,15 +98,22 @@ pub(crate) struct Driver {
     pub(crate) modprobe: PathBuf,
     /// The directory that contains `dev`, `proc` and `sys`.
     pub(crate) root: PathBuf,
+    /// The GPUs to report without asking the driver.
+    pub(crate) simulation: Option<Simulation>,
 }
 
 impl Driver {
     pub(crate) fn new(root: PathBuf) -> Self {
-        Self { program: "nvidia-smi".into(), modprobe: "nvidia-modprobe".into(), root }
+        Self { program: "nvidia-smi".into(), modprobe: "nvidia-modprobe".into(), root, simulation: None }
     }
 
     /// Queries all GPUs. Blocks for as long as the driver does.
     pub(crate) fn survey(&self) -> Survey {
+        if let Some(simulation) = &self.simulation {
+            return Survey::Listed(
+                (0..simulation.gpus).map(|index| Gpu::simulated(simulation, index)).collect(),
+            );
+        }
         match self.list() {
             Ok(gpus) => Survey::Listed(gpus),
             Err(None) => {

@@ -36,6 +36,16 @@ pub(crate) struct Inventory {
     pub(crate) max_gpus: u32,
 }
 
+/// What the scheduler learns about the node's devices.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct GpuSummary {
+    pub(crate) count: u32,
+    /// Empty unless all devices have the same model.
+    pub(crate) model: String,
+    /// The memory of the smallest device.
+    pub(crate) memory_gib: u32,
+}
+
 /// What a job may use on this node.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Assignment {
@@ -67,12 +77,12 @@ impl Inventory {
         }
     }
 
-    /// The number of devices, their model if all have the same one, and the GiB of the smallest.
-    pub(crate) fn summary(&self) -> (u32, String, u32) {
+    pub(crate) fn summary(&self) -> GpuSummary {
         let models: BTreeSet<&str> = self.devices.iter().map(|device| device.model.as_str()).collect();
         let model = models.first().filter(|_| models.len() == 1).copied().unwrap_or_default();
         let memory_gib = self.devices.iter().map(|device| device.memory_gib).min().unwrap_or(0);
-        (u32::try_from(self.devices.len()).unwrap_or(u32::MAX), model.to_owned(), memory_gib)
+        let count = u32::try_from(self.devices.len()).unwrap_or(u32::MAX);
+        GpuSummary { count, model: model.to_owned(), memory_gib }
     }
 
     /// Resolves the positions that the scheduler has assigned to a job.
@@ -261,10 +271,13 @@ mod tests {
         inventory.update(&Survey::Listed(vec![split.clone(), unpartitioned]), false);
         assert_eq!(
             (ids(&inventory), inventory.summary()),
-            (vec!["MIG-a", "MIG-b"], (2, "3g.40gb".into(), 40))
+            (vec!["MIG-a", "MIG-b"], GpuSummary { count: 2, model: "3g.40gb".into(), memory_gib: 40 })
         );
         inventory.update(&Survey::Listed(vec![split, gpu(1)]), false);
-        assert_eq!((inventory.summary(), inventory.max_gpus), ((3, String::new(), 0), 2));
+        assert_eq!(
+            (inventory.summary(), inventory.max_gpus),
+            (GpuSummary { count: 3, model: String::new(), memory_gib: 0 }, 2)
+        );
     }
 
     #[test]

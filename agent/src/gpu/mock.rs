@@ -20,7 +20,7 @@ impl MockNode {
         Driver {
             program: program("nvidia-smi"),
             modprobe: program("nvidia-modprobe"),
-            root: self.0.path().into(),
+            ..Driver::new(self.0.path().into())
         }
     }
 

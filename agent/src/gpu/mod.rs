@@ -13,7 +13,7 @@ pub(crate) use driver::Driver;
 use driver::{Gpu, QUERY_TIMEOUT, Survey};
 use firefly_metrics::{Sample, names};
 use firefly_types::lock;
-pub(crate) use inventory::Device;
+pub(crate) use inventory::{Device, GpuSummary};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 pub(crate) use tracker::GpuTracker;

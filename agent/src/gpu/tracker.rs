@@ -2,7 +2,7 @@
 //! check `gpus`.
 
 use super::Gpus;
-use super::inventory::{self, Assignment, Device, Inventory};
+use super::inventory::{self, Assignment, Device, GpuSummary, Inventory};
 use crate::check_result::CheckResults;
 use crate::config::AgentConfig;
 use crate::{state_file, sys};
@@ -14,6 +14,7 @@ pub(crate) struct GpuTracker {
     path: PathBuf,
     configured: Option<u32>,
     is_checked: bool,
+    is_simulated: bool,
 }
 
 impl GpuTracker {
@@ -26,6 +27,7 @@ impl GpuTracker {
             path,
             configured: config.checks.expected_gpus,
             is_checked: !config.checks.disabled.iter().any(|check| check == "gpus"),
+            is_simulated: config.simulation.is_some(),
         }
     }
 
@@ -45,12 +47,16 @@ impl GpuTracker {
     }
 
     /// The number of physical GPUs that the node must have.
-    pub(crate) fn expected(&self) -> u32 {
+    fn expected(&self) -> u32 {
         self.inventory.expected(self.configured)
     }
 
-    /// See [`Inventory::summary`].
-    pub(crate) fn summary(&self) -> (u32, String, u32) {
+    /// The number of GPUs that a validation job must find. It asks the real driver.
+    pub(crate) fn expected_by_validation(&self) -> u32 {
+        if self.is_simulated { 0 } else { self.expected() }
+    }
+
+    pub(crate) fn summary(&self) -> GpuSummary {
         self.inventory.summary()
     }
 

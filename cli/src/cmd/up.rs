@@ -7,7 +7,7 @@ use firefly_console::plural;
 use firefly_context::process::SUPERVISOR;
 use firefly_context::{Global, Origin, routing, sentence};
 use firefly_control::ChainHealth;
-use firefly_local::{LocalCluster, STOP_GRACE, Shape, await_agents};
+use firefly_local::{LocalCluster, STOP_GRACE, Shape, SimulatedNode, await_agents};
 use firefly_node::members;
 use firefly_proto::scheduler::{ListJobsRequest, StopJobRequest};
 use firefly_store::BackupPlace;
@@ -35,6 +35,11 @@ pub struct UpArgs {
     /// Number of agents; each acts as one compute node [default: 2]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub agents: Option<u32>,
+    /// Simulate a node with this name and GPUs; repeat it for each node
+    ///
+    /// For example: big1,gpus=8,gpu-type=H100,gpu-memory=80GiB,group=train,label=ib
+    #[arg(long = "node", value_name = "NAME[,KEY=VALUE]", conflicts_with_all = ["agents", "recover"])]
+    pub nodes: Vec<SimulatedNode>,
     /// Members of each control plane role (manager, metadata server, scheduler) [default: 1]
     #[arg(long, value_name = "N", value_parser = ["1", "3", "5"])]
     pub control: Option<String>,
@@ -77,19 +82,26 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
         recovery::check_repeat(&cluster, &args.recovery)?;
         take_home(&cluster, args, global.json).await?;
     } else {
+        SimulatedNode::check_names(&args.nodes)?;
         let usual = Shape::default();
         let shape = Shape {
             port_base: args.port_base.unwrap_or(usual.port_base),
             storage_servers: args.storage_servers.unwrap_or(usual.storage_servers),
             replication: args.replication.unwrap_or(usual.replication),
-            agents: args.agents.unwrap_or(usual.agents),
+            agents: match args.nodes.len() {
+                0 => args.agents.unwrap_or(usual.agents),
+                count => count.try_into()?,
+            },
             control: args.control.as_deref().map_or(Ok(usual.control), str::parse)?,
         };
         match &args.recovery.recover {
             Some(file) => {
                 recovery::create(&cluster, &shape, file, &args.recovery, args.backup.as_ref()).await?
             }
-            None => cluster.create(&shape)?,
+            None => {
+                cluster.create(&shape)?;
+                cluster.simulate(&args.nodes)?;
+            }
         }
     }
     if let Some(place) = &args.backup {
@@ -148,6 +160,7 @@ async fn take_home(cluster: &LocalCluster, args: &UpArgs, json: bool) -> Result<
         ("--storage-servers", args.storage_servers.is_some()),
         ("--replication", args.replication.is_some()),
         ("--agents", args.agents.is_some()),
+        ("--node", !args.nodes.is_empty()),
         ("--control", args.control.is_some()),
     ];
     let idle: Vec<_> = idle.into_iter().filter(|(_, given)| *given).map(|(name, _)| name).collect();

@@ -11,6 +11,7 @@ mod home;
 mod ports;
 mod readiness;
 mod shutdown;
+mod simulated_node;
 pub mod supervise;
 
 pub use cluster::{
@@ -19,3 +20,4 @@ pub use cluster::{
 pub use ports::Ports;
 pub use readiness::{await_agents, leader_process};
 pub use shutdown::{Closed, close_jobs, close_scheduler, end_closed_scheduler};
+pub use simulated_node::SimulatedNode;

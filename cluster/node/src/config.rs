@@ -5,7 +5,7 @@ mod hosts;
 mod migration_tests;
 
 use crate::role::Role;
-use firefly_agent::{CheckSettings, JobLimits};
+use firefly_agent::{CheckSettings, JobLimits, Simulation};
 use firefly_context::{etcd, is_default};
 use firefly_endpoint::MetricsSettings;
 use firefly_etcd::EtcdSettings;
@@ -256,6 +256,9 @@ pub struct AgentSection {
     /// Health checks of the node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub checks: CheckSettings,
+    /// Simulated name and GPUs, which `ff up --node` sets. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub simulation: Option<Simulation>,
 }
 
 impl NodeConfig {
@@ -368,6 +371,7 @@ impl NodeConfig {
             leaf: String::new(),
             limits: JobLimits::default(),
             checks: CheckSettings::default(),
+            simulation: None,
         });
         self
     }

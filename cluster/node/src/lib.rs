@@ -29,6 +29,7 @@ mod unix_auth;
 pub use config::{DiskSection, NodeConfig};
 pub use description::{JOURNAL_FILE, MOUNT_POINT_FILE};
 pub use empty_start::create_backup_directory;
+pub use firefly_agent::Simulation;
 pub use firefly_registry::layout::{DEFAULT_PORT_BASE, META_NODES_APART};
 pub use founding::{found, order_founding};
 pub use identity::accept_machine;

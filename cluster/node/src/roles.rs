@@ -236,6 +236,7 @@ impl Node {
         config.slots = section.slots;
         config.group = section.group;
         config.labels = section.labels;
+        config.simulation = section.simulation;
         (config.limits, config.checks) = (section.limits, section.checks);
         config.mount_source = format!("{SOURCE_PREFIX}{}", self.cluster);
         config.cluster_dir.clone_from(&self.cluster_dir);

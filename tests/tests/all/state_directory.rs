@@ -146,3 +146,19 @@ fn slow_down_stops_a_cluster_whose_scheduler_hangs() {
     down.ok();
     assert!(cluster.local.roles().unwrap().iter().all(|role| cluster.local.running(role).is_none()));
 }
+
+#[test]
+fn simulated_nodes_have_their_own_names_and_gpus() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = StateDirectory(dir.path().join("state"));
+    let ff = |line: &str| cluster.ff(&Vec::from_iter(line.split(' ')));
+    let nodes = "--node big,gpus=4,gpu-type=H100,label=ib --node small,gpu-type=L4,gpu-memory=24GiB";
+    ff(&format!("up --port-base 0 --storage-servers 1 --replication 1 {nodes}")).ok();
+    let listed = ff("--json node ls").ok();
+    for (wish, host, devices) in [("--gpus 4 --constraint ib", "big", 4), ("--gpu-type l4", "small", 1)] {
+        let ran = ff(&format!("run {wish} -- printenv CUDA_VISIBLE_DEVICES"));
+        assert_eq!(ran.ok().split(',').count(), devices);
+        assert!(listed.contains(&format!("\"{host}\"")), "{listed}");
+    }
+    assert_eq!(ff("srun -w small printenv SLURMD_NODENAME").ok(), "small\n");
+}
