@@ -77,7 +77,7 @@ class EqualityChecks:
         trial, microbatched = self._trial, len(pieces) > 1 or (self._plan.pp > 1 and self._plan.dp > 1)
         if trial:
             trial.batch_norms.microbatched = microbatched
-        if not trial or not (microbatched or self._plan.dp > 1) or self._is_dry_run:
+        if not trial or not (microbatched or self._plan.dp > 1) or self._skips_trials():
             yield microbatches
             return
 
@@ -114,7 +114,7 @@ class EqualityChecks:
             changed, self._any_changed = self._any_changed, False
             if self._plan.tensor_ranks * self._plan.pp > 1:
                 dist.all_reduce(everyone := torch.tensor(float(changed), device=self._device), dist.ReduceOp.MAX)
-                changed = bool(everyone)
+                changed = not self._is_dry_run and bool(everyone)
             self._is_requested |= changed
 
     def after_batch(self) -> None:
@@ -130,6 +130,12 @@ class EqualityChecks:
         if self._latest and self.updates > self._last_trial + 1 and steps >= min(self.updates / 10, _LONG_LOOP):
             self._last_trial = self.updates - 1
             self._latest()
+
+    def _skips_trials(self) -> bool:
+        """A dry run has no values for a trial, but counts the bytes by which the ranks agree on the next one."""
+        if self._is_dry_run:
+            self._latest = lambda: False
+        return self._is_dry_run
 
     def _may_try_again(self) -> bool:
         return self._extra_trials < _MAX_EXTRA_TRIALS + self.updates // _MAX_TRIAL_INTERVAL
@@ -168,7 +174,7 @@ class EqualityChecks:
         self._check_batch((args, kwargs))
         if trial:
             trial.batch_norms.microbatched = self._plan.reproducible
-        if not trial or not (self._plan.dp > 1 or self._plan.reproducible) or self._is_dry_run:
+        if not trial or not (self._plan.dp > 1 or self._plan.reproducible) or self._skips_trials():
             return
         call, autocast = pending_call(inner(model)), current_autocast(self._device)
         samples, transposed = loaded[1] if loaded else count_samples((args, kwargs)), mixing and mixing.transposed
