@@ -3,6 +3,7 @@
 python python/tests/scale_scripts.py 0 500      # prints the outcomes of these seeds
 """
 
+import itertools
 import logging
 import random
 import sys
@@ -28,7 +29,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.optim import lr_scheduler as lr
 from torch.utils.data import IterableDataset, TensorDataset
 
-WIDTH, WORDS, LENGTH, EPOCHS = 6, 7, 5, 2
+WIDTH, WORDS, LENGTH = 6, 7, 5
 
 
 def entropy(output, labels, **options):
@@ -122,6 +123,32 @@ FEATURES = {
     "time first": CUSTOM | {"loss": "cross entropy", "size": 2 * LENGTH, "norm": "layer", "noise": False},
     "own counter": {"custom_loop": True, "interruption": "stop"},
 }
+RESUMED = {
+    "changed argument": {"custom_loop": True, "epoch_loop": True, "interruption": "stop", "accumulate": 1},
+    "hidden counters": {"custom_loop": True, "interruption": "stop"},
+    "early stopping": {"epoch_loop": True, "interruption": "stop", "at": 11, "epochs": 4},
+}
+
+
+class Slotted:
+    __slots__ = ("calls",)
+
+
+def hidden_counter():
+    """Returns a function that counts its calls in a closure, a slot, a class attribute and an iterator."""
+
+    class Shared:
+        calls = 0
+
+    calls, slotted, numbers = 0, Slotted(), itertools.count()
+    slotted.calls = 0
+
+    def count():
+        nonlocal calls
+        calls, slotted.calls, Shared.calls = calls + 1, slotted.calls + 1, Shared.calls + 1
+        return calls + slotted.calls + Shared.calls + next(numbers)
+
+    return count
 
 
 class Warmup:
@@ -185,6 +212,7 @@ class Script:
     interruption: str
     at: int
     feature: str = "none"
+    epochs: int = 2
 
     @classmethod
     def generate(cls, number):
@@ -223,7 +251,9 @@ class Script:
             at=choice([1, 2, 3, 4, 5]),
         )
         feature = choice([*FEATURES, *["none"] * 2 * len(FEATURES)])
-        return script if "pp" in plan + later else replace(script, feature=feature, **FEATURES.get(feature, {}))
+        feature = choice([*RESUMED, *["none"] * 2 * len(RESUMED)]) if feature == "none" else feature
+        settings = (FEATURES | RESUMED).get(feature, {})
+        return script if "pp" in plan + later else replace(script, feature=feature, **settings)
 
     @property
     def seed(self):
@@ -359,7 +389,7 @@ class Interrupted(Exception):
     pass
 
 
-def train(script, plan, losses, checkpoints=None, interruption="none"):
+def train(script, plan, losses, checkpoints=None, interruption="none", argument=1):
     """The script. Without a plan, it uses plain torch. Returns its final state, and adds to `losses` by step."""
     # This also stands for a new process in a script that sets no seed.
     torch.manual_seed(script.seed if script.seeding != "after start" else 0)
@@ -375,8 +405,10 @@ def train(script, plan, losses, checkpoints=None, interruption="none"):
     samples, loader = dataset(script)
     clip = 0.5 if script.clip else None
     generator, done = torch.Generator().manual_seed(1), 0
-    for _ in range(EPOCHS if script.epoch_loop else 1):
-        epochs, stopping = 1 if script.epoch_loop else EPOCHS, False
+    count, calls, best, bad, averages = hidden_counter(), 0, 0, 0, []
+    for epoch in range(script.epochs if script.epoch_loop else 1):
+        ramp = 1 + argument * epoch / 4
+        epochs, stopping, total, number = 1 if script.epoch_loop else script.epochs, False, 0.0, 0
         batches = running.batches(samples, script.size, epochs=epochs, checkpoints=checkpoints, every=2, **loader)
         for index, (inputs, labels) in enumerate(batches):
             net.mixes = script.feature == "late mixing" and running.steps >= 2
@@ -389,6 +421,9 @@ def train(script, plan, losses, checkpoints=None, interruption="none"):
                     loss_in_loop(script, model, criterion, inputs, labels, generator) if criterion else model(**batch)
                 )
                 loss = loss * 0.9**done if script.feature == "own counter" else loss
+                loss = loss * 0.98**calls if script.feature == "hidden counters" else loss
+                if script.feature == "changed argument":
+                    loss = loss * (ramp if plan else 1 + (1 if running.steps < script.at else 2) * epoch / 4)
                 scaler.scale(loss / script.accumulate).backward()
                 if steps:
                     if clip:
@@ -399,7 +434,8 @@ def train(script, plan, losses, checkpoints=None, interruption="none"):
                     optimizer.zero_grad()
             else:
                 losses[running.steps] = running.step(batch, clip=clip).item()
-            done += running.last
+            if running.last:
+                done, calls, total, number = done + 1, count(), total + running.steps, number + 1
             if scheduler and steps and running.last:
                 scheduler.step()
             if running.steps + 1 == script.at and running.last:
@@ -409,7 +445,14 @@ def train(script, plan, losses, checkpoints=None, interruption="none"):
                     running.stop()
         if stopping:
             raise Interrupted
+        if script.feature == "early stopping":
+            averages.append(total / number)
+            # Like a validation score, this improves in each epoch, but not among the finished epochs of a resume.
+            best, bad = (running.steps, 0) if running.steps > best else (best, bad + 1)
+            if bad:
+                break
     state = {name.removeprefix("module."): whole(value).double() for name, value in model.state_dict().items()}
+    state |= {"averages": torch.tensor([sum(averages), best], dtype=torch.float64)}
     return state | {"rate": torch.tensor(optimizer.param_groups[0]["lr"]), "scale": torch.tensor(scaler.get_scale())}
 
 
@@ -426,7 +469,7 @@ def outcome(script, directory):
                 train(script, plan, losses, checkpoints, script.interruption)
             checkpoints.wait()
             plan, checkpoints = script.plans[1], directory
-        found = train(script, plan, losses, checkpoints)
+        found = train(script, plan, losses, checkpoints, argument=1 + (script.feature == "changed argument"))
     except (scale.PlanError, scale.canonical.NotReproducible) as error:
         return "refused needlessly" if script.must_run() else "refused", str(error)
     # A reproducible run reports the losses of microbatches.

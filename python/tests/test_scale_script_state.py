@@ -1,12 +1,18 @@
 """A resumed script without `also=`: its containers, best weights, settings, counts and files. The oracle is plain torch."""
 
 import copy
+import importlib
+import itertools
+import os
+import shutil
+from argparse import Namespace
 from collections import Counter, deque
 from contextlib import suppress
 
 import numpy
 import pytest
 import torch
+import torch.distributed as dist
 from firefly import scale
 from firefly.checkpoint import Checkpoints
 from harness import run
@@ -76,19 +82,23 @@ def test_containers_best_weights_frozen_layers_and_enumerate_continue(tmp_path, 
     run(2, body)
 
 
-def test_a_flag_that_starts_again_is_named_and_a_credential_is_not_saved(tmp_path):
+def test_a_switch_continues_a_guard_is_named_and_a_credential_is_not_saved(tmp_path):
     def script(plan, directory, stop):
         running, warm, _quiet, token = start(plan), True, True, None
+        auxiliary, weights = True, []
         running.shard(net(), sgd, functional.mse_loss)
         for batch in epoch(running, checkpoints=directory):
             running.step(batch)
-            warm, _quiet, token = False, False, "secret" * 5
+            if warm:
+                print("a setup that each process needs")
+            weights.append(0.5 if auxiliary else 0)
+            warm, auxiliary, _quiet, token = False, False, False, "secret" * 5
             pause(running, stop)
-        return warm, _quiet, token
+        return weights, _quiet, token
 
     def body(rank):
         with pytest.warns(UserWarning, match="starts again with warm, which had changed"):
-            resumed(script, ("", ""), tmp_path, [2])
+            assert resumed(script, ("", ""), tmp_path, [2])[0] == [0.5, 0, 0]
 
     run(1, body)
     assert not any(b"secret" in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
@@ -190,3 +200,190 @@ def test_finished_epochs_keep_their_files(tmp_path):
         assert torch.save is save and not running.skipped
 
     run(1, body)
+
+
+class Slotted:
+    __slots__ = ("calls",)
+
+    def __init__(self):
+        self.calls = 0
+
+
+class Rotary(torch.nn.Module):
+    """It caches a table that grows, together with its length."""
+
+    def __init__(self, width):
+        super().__init__()
+        self.length, self._table, self.width = 0, None, width
+
+    def grow(self, length):
+        if length > self.length:
+            self.length, self._table = length, torch.zeros(length, self.width)
+        return len(self._table[:length])
+
+
+def counter():
+    calls = 0
+
+    def count():
+        nonlocal calls
+        calls += 1
+        return calls
+
+    return count
+
+
+def test_state_continues_wherever_python_keeps_it(tmp_path, monkeypatch):
+    (tmp_path / "ramps.py").write_text(
+        "_calls = 0\ndef tick():\n    global _calls\n    _calls += 1\n    return _calls\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def script(directory, stop):
+        class Shared:
+            calls = 0
+
+        def remember(seen=[]):  # noqa: B006 - the default is the state under test
+            seen.append(0)
+            return len(seen)
+
+        globals()["tick"] = importlib.import_module("ramps").tick
+        running, slotted, closure, numbers, late = scale.start(), Slotted(), counter(), itertools.count(1), Callback()
+        deep, caches = {"a": {"b": {"c": {"d": {"calls": 0}}}}}, [Rotary(1), Rotary(1 << 20)]
+        running.shard(net(), sgd, functional.mse_loss)
+        for batch in epoch(running, epochs=2, checkpoints=directory):
+            running.step(batch)
+            slotted.calls, Shared.calls, late.more = slotted.calls + 1, Shared.calls + 1, getattr(late, "more", 0) + 1
+            deep["a"]["b"]["c"]["d"]["calls"] += 1
+            found = [slotted.calls, Shared.calls, late.more, deep["a"]["b"]["c"]["d"]["calls"], closure()]
+            found += [next(numbers), remember(), globals()["tick"](), *(3 * each.grow(2) for each in caches)]
+            pause(running, stop)
+        return found
+
+    run(1, lambda rank: script(tmp_path / "run", 4))
+    assert run(1, lambda rank: script(tmp_path / "run", None)) == [[6] * 10]
+
+
+def test_an_iterator_that_starts_again_is_named_and_a_progress_bar_counts_on(tmp_path):
+    from tqdm import tqdm
+
+    def script(plan, directory, stop):
+        running, others, indices = start(plan), itertools.cycle(range(9)), []
+        running.shard(net(), sgd, functional.mse_loss)
+        for index, batch in enumerate(tqdm(epoch(running, checkpoints=directory)), 10):
+            running.step(batch)
+            next(others)
+            indices.append(index)
+            pause(running, stop)
+        return indices
+
+    def body(rank):
+        with pytest.warns(UserWarning, match="starts again with others"):
+            assert resumed(script, ("", ""), tmp_path, [2]) == [10, 11, 12]
+
+    run(1, body)
+
+
+class Patience:
+    def __init__(self):
+        self.best, self.bad = float("inf"), 0
+
+    def is_over(self, loss):
+        self.best, self.bad = (loss, 0) if loss < self.best else (self.best, self.bad + 1)
+        return self.bad >= 2
+
+
+def one_epoch(running, directory, stop):
+    total, losses = 0.0, []
+    for index, batch in enumerate(epoch(running, checkpoints=directory)):
+        loss = running.step(batch)
+        total += loss.item()
+        losses.append(loss.item())
+        pause(running, stop)
+    if not running.skipped:
+        leave(running, stop)
+    return [total / (index + 1), sum(losses) / len(losses), loss.item()]
+
+
+def stopping_early(plan, directory, stop, log):
+    """The validation loss depends only on the steps. It improves until epoch 5, twice at the last chance."""
+    running, patience, best, best_epoch, history, kept = scale.start(plan), Patience(), 9.0, 0, [], None
+    running.shard(net(), sgd, functional.mse_loss)
+    for number in range(10):
+        log.append(one_epoch(running, directory / "run", stop))
+        history.append(loss := [5.0, 6.0, 4.0, 4.5, 3.0, 2.0, 2.5, 2.6][-(-running.steps // 3) - 1])
+        if loss < best:
+            best, best_epoch, old, kept = loss, number, kept, f"{directory}/best {number} of rank {dist.get_rank()}"
+            torch.save(running.steps, kept + ".part")
+            os.replace(kept + ".part", kept)
+            shutil.copy(kept, directory / f"copy {dist.get_rank()}")
+            if old:
+                os.remove(old)
+        if patience.is_over(loss) or number - best_epoch >= 2:
+            break
+    return number, best_epoch, history, torch.load(directory / "copy 0")
+
+
+@pytest.mark.parametrize("stop", [10, 18, 20])
+def test_epoch_averages_and_early_stopping_resume(tmp_path, stop):
+    def body(rank):
+        wanted_log, log = [], []
+        wanted = stopping_early("", tmp_path / "whole", None, wanted_log)
+        with pytest.raises(Crash):
+            stopping_early("", tmp_path / "resumed", stop, [])
+        assert stopping_early("", tmp_path / "resumed", None, log) == wanted
+        assert wanted[:2] == (7, 5)
+        torch.testing.assert_close(log, wanted_log)
+
+    run(1, body)
+
+
+def test_a_value_that_is_computed_from_a_changed_argument_is_new_at_once(tmp_path):
+    def script(stop, args):
+        running, weights, best = scale.start(), [], 9.0
+        model, _ = running.shard(net(), sgd, functional.mse_loss)
+        for number in range(3):
+            weight = args.beta * number
+            for batch in epoch(running, checkpoints=tmp_path):
+                running.step(batch)
+                weights.append(weight)
+                pause(running, stop)
+            if running.steps == stop:
+                break
+            if (loss := model(INPUTS).sum().item() * 0 + running.steps) < best - args.beta:
+                best = loss
+        return weights, best
+
+    run(1, lambda rank: script(4, Namespace(beta=1)))
+    assert run(1, lambda rank: script(None, Namespace(beta=2))) == [([0, 0, 0, 1, 2, 2, 4, 4, 4], 3)]
+
+
+def test_totals_that_the_ranks_combine_are_refused_on_other_ranks(tmp_path):
+    def combining(stop):
+        running, samples = scale.start(), 0
+        running.shard(net(), sgd, functional.mse_loss)
+        for batch in epoch(running, checkpoints=tmp_path / "combined"):
+            running.step(batch)
+            samples += len(batch[0])
+            pause(running, stop)
+        totals = torch.tensor([samples])
+        dist.all_reduce(totals)
+        return totals.item()
+
+    def gathering(stop):
+        running, samples = scale.start(), 0
+        running.shard(net(), sgd, functional.mse_loss)
+        for batch in epoch(running, checkpoints=tmp_path / "gathered"):
+            running.step(batch)
+            samples += sum(running.gather(len(batch[0])))
+            pause(running, stop)
+        return samples
+
+    def resized(rank):
+        with pytest.raises(scale.PlanError, match="each of the 2 ranks .* has its own `samples`"):
+            combining(None)
+        assert gathering(None) == 12
+
+    run(2, lambda rank: (combining(2), gathering(2)))
+    run(1, resized)
+    assert run(2, lambda rank: combining(None)) == [12, 12]

@@ -1,12 +1,15 @@
 """The work between two steps: checkpoints, preemption and resumption."""
 
+import ctypes
 import gc
 import os
 import sys
 import warnings
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import replace
-from typing import Any
+from itertools import takewhile
+from types import GeneratorType
+from typing import Any, cast
 
 import torch.distributed as dist
 
@@ -16,6 +19,7 @@ from firefly.data import Batches
 from firefly.data_state import State
 
 from .gradients import Gradients
+from .variables import callers, is_script
 
 __all__ = ["Checkpointer", "Cursor", "Loop"]
 
@@ -150,6 +154,8 @@ class Cursor:
         """The seed of the first loop, or of the run that saved the checkpoint."""
         self.loop = {"first epoch": 0, "batches": 0}
         """Where the current loop began and how far it has come. After a load, it is the loop that saved."""
+        self.history: dict[int, str] = {}
+        """The script's variables at the end of each finished loop, by its last epoch."""
         self._started = False
 
     def resume(self, data: Batches, checkpoints: Any, every: int, state: dict[str, Any], still: bool) -> Checkpointer:
@@ -198,21 +204,22 @@ class Loop:
     def __init__(self, start: Callable[[Callable[[int], None]], Generator[Any, None, None]]) -> None:
         """`start` gets a function, which takes the number of batches that the loop had before the restart."""
         self._earlier: list[int] = []
-        self._batches, self._is_counting = start(self._earlier.append), False
+        self._batches = start(self._earlier.append)
         self.close = self._batches.close
 
     def __iter__(self) -> "Loop":
         return self
 
     def __next__(self) -> Any:
-        if self._is_counting:
-            return None
         batch = next(self._batches)
         if self._earlier and (earlier := self._earlier.pop()):
-            # `enumerate` reads its count only when this call has returned, and taking items is the only way to set it.
-            self._is_counting = True
-            for counter in (each for each in gc.get_referrers(self) if type(each) is enumerate):
-                for _ in range(earlier):
-                    next(counter)
-            self._is_counting = False
+            # A progress bar is a library's generator between this iterator and `enumerate`.
+            bars = [*takewhile(lambda each: not is_script(str(each.f_globals.get("__name__"))), callers())]
+            for counter in (each for each in gc.get_objects() if type(each) is enumerate):
+                source, count = cast(Any, counter).__reduce__()[1]
+                if source is self or (type(source) is GeneratorType and source.gi_frame in bars):
+                    # `enumerate` has no way to set its count, which it reads only when this call has returned.
+                    field = ctypes.c_ssize_t.from_address(id(counter) + object.__basicsize__)
+                    if field.value == count:
+                        field.value += earlier
         return batch

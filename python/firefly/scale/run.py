@@ -45,7 +45,7 @@ from .shard import Sharder
 from .skipped import Skipped
 from .step import Context, Part, Worker, current_autocast
 from .tree import count_samples, map_tensors
-from .variables import callers, restored
+from .variables import add_script_package, restored
 from .watch import GradientCheck, Parameters, names_of
 from .weighting import Weighting, Weights, no_single_weight
 from .world import agree, expert_mesh, join, make_mesh
@@ -110,7 +110,7 @@ class Run:
         # The modules of all models, before and after sharding, and the script's other state by its checkpoint name.
         self._sharded = WeakSet[nn.Module]()
         self._found: dict[str, Any] = {}
-        self._package = next(callers()).f_globals.get("__package__")
+        add_script_package()
         self._outside = OutsideParameters()
         self._rank, self._group = self.mesh["dp"].get_local_rank(), self.mesh["dp"].get_group()
         self._seed = Seed(plan.seed)
@@ -312,7 +312,7 @@ class Run:
         end, before = cursor.end_epoch(epochs, checkpoints is not None), self._updates
         skipped = checkpoints is not None and (data.epoch, data.position) > (end, 0)
         if checkpoints is not None:
-            self._after_load(also or {}, state.get("also", {}), skipped)
+            self._after_load(also or {}, state.get("also", {}), end if skipped else None)
         count_earlier(0 if reproducible else cursor.loop["batches"])
         self._weighting.collate = _collated(dataset, loader.get("collate_fn"))
         if not evaluation:
@@ -343,6 +343,8 @@ class Run:
                         break
             else:
                 cursor.finish(data, end)
+                if checkpoints is not None and not skipped:
+                    self._found["counters"].record(end)
             self.steps = cursor.steps
             for check in checks:
                 check.after_loop(cursor.steps - first_step)
@@ -485,11 +487,11 @@ class Run:
 
         state = self._found
         if not state:
-            counters = Counters(self._package)
+            counters = Counters(self.device, self.plan.dp)
             state |= {"found": FoundState(), "averages": Averages(counters), "counters": counters}
             state["generators"] = Generators()
         state["found"].find({each.optimizer: names_of(each.parts) for each in self._trained}, also or {})
-        state["counters"].find(is_first=cursor.checkpointer is None)
+        state["counters"].find(cursor.history, is_first=cursor.checkpointer is None)
         state["generators"].find(loading)
         self._find_averages(also)
         for number, trained in enumerate(self._trained, 1):
@@ -503,11 +505,14 @@ class Run:
     def _find_averages(self, also: Mapping[str, Any] | None) -> None:
         self._found["averages"].find(self._sharded, [each.model for each in self._trained], also or {})
 
-    def _after_load(self, also: Mapping[str, Any], loaded: dict[str, Any], skipped: bool) -> None:
-        from .counters import refill
+    def _after_load(self, also: Mapping[str, Any], loaded: dict[str, Any], finished: int | None) -> None:
+        """`finished` is the epoch at which the loop ends, if the checkpoint is from a later loop."""
+        from .held import refill
 
-        if not skipped:
-            self._found["counters"].restore(self.device, [*also.values()])
+        if finished is None:
+            self._found["counters"].restore([*also.values()])
+        else:
+            self._found["counters"].replay(finished)
         # A load replaces a list or a dictionary, whereas the script goes on to use its own.
         loaded |= {
             name: refill(each, loaded[name]) for name, each in also.items() if loaded.get(name, each) is not each

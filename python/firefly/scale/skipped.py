@@ -5,10 +5,12 @@ Their loops are empty, but the code between them runs again, with the weights of
 
 import atexit
 import os
+import shutil
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from logging import DEBUG, INFO
 from typing import Any
 
 import torch.distributed as dist
@@ -22,6 +24,7 @@ _log = get_logger("firefly.scale")
 _ADVICE = "Add `if run.skipped: continue` directly after the run.batches loop"
 # The functions that write weights, with the name of their second parameter, which is the file.
 _WRITERS = ("torch", "save", "f"), ("safetensors.torch", "serialize_file", "filename")
+_MOVERS = {os: ("remove", "unlink", "rename", "replace"), shutil: ("copy", "copy2", "copyfile", "move", "rmtree")}
 
 
 class Skipped:
@@ -29,7 +32,7 @@ class Skipped:
 
     def __init__(self) -> None:
         self.active = False
-        self._loops, self._has_kept_file = 0, False
+        self._loops, self._kept = 0, set[str]()
         self._undo, self._reports = ExitStack(), dist.get_rank() == 0
 
     def begin(self) -> None:
@@ -40,9 +43,10 @@ class Skipped:
         atexit.register(self._require_caught_up)
         self._undo.callback(atexit.unregister, self._require_caught_up)
         for module, name, parameter in _WRITERS:
-            if write := getattr(sys.modules.get(module), name, None):
-                setattr(sys.modules[module], name, partial(self._write, write, parameter))
-                self._undo.callback(setattr, sys.modules[module], name, write)
+            self._replace(sys.modules.get(module), name, self._write, parameter)
+        for owner, names in _MOVERS.items():
+            for name in names:
+                self._replace(owner, name, self._move)
 
     def end(self) -> None:
         self.active = False
@@ -51,16 +55,27 @@ class Skipped:
     def keeps(self, file: Any) -> bool:
         """Returns whether a write of weights must be left out."""
         if kept := self.active and isinstance(file, str | os.PathLike):
-            self._has_kept_file = True
-            _log.warning("not writing %s, because the weights are from a later epoch. %s", file, _ADVICE)
+            _log.log(DEBUG if self._kept else INFO, "not writing %s, because the weights are from a later epoch", file)
+            self._kept.add(os.path.abspath(file))
         return kept
 
     def _write(self, write: Callable[..., Any], parameter: str, *args: Any, **kwargs: Any) -> Any:
         return None if self.keeps(args[1] if args[1:] else kwargs.get(parameter)) else write(*args, **kwargs)
 
+    def _move(self, move: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """A file that was not written is missing or from another epoch, so it is not copied, renamed or deleted."""
+        if args and isinstance(args[0], str | os.PathLike) and os.path.abspath(args[0]) in self._kept:
+            return args[1] if args[1:] and self.keeps(args[1]) else None
+        return move(*args, **kwargs)
+
+    def _replace(self, module: Any, name: str, function: Callable[..., Any], *args: Any) -> None:
+        if original := getattr(module, name, None):
+            setattr(module, name, partial(function, original, *args))
+            self._undo.callback(setattr, module, name, original)
+
     def _require_caught_up(self) -> None:
-        """Early stopping sees no improvement in these epochs, and an average of their losses divides by zero."""
-        if self._reports and (self._loops > 1 or self._has_kept_file or hasattr(sys, "last_value")):
+        """The later weights may reach the script's target accuracy, or it may need the batches of these epochs."""
+        if self._reports and (self._loops > 1 or self._kept or hasattr(sys, "last_value")):
             _log.error(
                 "the resumed script ended without training, before the epoch of its checkpoint. Finished epochs yield no "
                 "batches, but the code after their loops runs again. %s. To only load the checkpoint, pass "

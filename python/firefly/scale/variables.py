@@ -3,10 +3,12 @@
 import inspect
 import random
 import sys
+import sysconfig
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from functools import cache, partial
 from operator import methodcaller
-from types import FrameType, ModuleType
+from types import FrameType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, cast
 
 import numpy
@@ -19,23 +21,29 @@ from .ddp import inner
 __all__ = [
     "GENERATORS",
     "GLOBAL_GENERATORS",
-    "MAX_DEPTH",
     "Path",
+    "add_script_package",
+    "assign",
     "attributes",
     "callers",
     "entered",
     "find_objects",
     "find_paths",
+    "is_script",
+    "is_script_object",
     "items_of",
     "locals_of",
     "name_of",
     "restored",
+    "script_modules",
     "unique",
     "value_at",
 ]
 
 # The search follows this many attributes or items from a variable, and skips larger containers, which hold data.
-MAX_DEPTH, _MAX_ITEMS = 3, 1000
+_MAX_DEPTH, _MAX_ITEMS = 3, 1000
+_LIBRARIES = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+_script_packages: set[str] = set()
 # The functions that get and set the state of each kind of generator.
 GENERATORS: dict[type, tuple[Callable[[Any], Any], Callable[[Any, Any], Any]]] = {
     random.Random: (random.Random.getstate, random.Random.setstate),
@@ -103,7 +111,7 @@ def _search(wanted: Callable[[Any], bool], enter: Callable[[Any], Any]) -> Itera
     """`enter` returns the object whose attributes the search follows in place of the given one."""
     level: list[tuple[Path, Any]] = [((key,), value) for scope in _scopes() for key, value in scope.items()]
     seen = set()
-    for _ in range(MAX_DEPTH + 1):
+    for _ in range(_MAX_DEPTH + 1):
         values, level = level, []
         for path, value in values:
             if id(value) in seen:
@@ -134,6 +142,48 @@ def callers() -> Iterator[FrameType]:
 def _scopes() -> Iterator[Mapping[str, Any]]:
     for frame in callers():
         yield from (locals_of(frame), frame.f_globals)
+    yield from script_modules().values()
+
+
+def add_script_package() -> None:
+    """Notes that the calling package is the script's, although it may be installed like a library."""
+    if package := next(callers()).f_globals.get("__package__"):
+        _script_packages.add(f"{package}.")
+        is_script.cache_clear()
+
+
+@cache
+def is_script(module: str) -> bool:
+    """Returns whether a module is the user's own code."""
+    if module == "__main__" or f"{module}.".startswith(tuple(_script_packages)):
+        return True
+    path = getattr(sys.modules.get(module), "__file__", None)
+    return bool(path) and not str(path).startswith(_LIBRARIES) and module.partition(".")[0] != "firefly"
+
+
+def is_script_object(value: Any) -> bool:
+    """Returns whether the user's own code defines a function, a class, or the class of an object."""
+    if type(value) in (MethodType, partial):
+        return is_script_object(value.func if type(value) is partial else value.__func__)
+    return is_script(_module_of(value)) or any(is_script(str(each.__module__)) for each in type(value).__mro__)
+
+
+def _module_of(value: Any) -> str:
+    if type(value) is ModuleType:
+        return str(value.__name__)
+    return str((value if issubclass(type(value), FunctionType | type) else type(value)).__module__)
+
+
+def script_modules() -> dict[str, dict[str, Any]]:
+    """Returns the globals of the user's running modules, and of those from which they have imported anything."""
+    # Under a launcher or a profiler, there are two modules named `__main__`, and the script's is the nearer one.
+    running = {str(frame.f_globals.get("__name__")): frame.f_globals for frame in [*callers()][::-1]}
+    names, found = [*running], dict[str, dict[str, Any]]()
+    for name in names:
+        if name not in found and is_script(name):
+            found[name] = running.get(name) or vars(sys.modules[name])
+            names += [each for each in map(_module_of, [*found[name].values()]) if each in sys.modules]
+    return found
 
 
 def locals_of(frame: FrameType) -> Mapping[str, Any]:
@@ -148,8 +198,48 @@ def locals_of(frame: FrameType) -> Mapping[str, Any]:
 
 
 def items_of(value: Any) -> dict[Any, Any]:
-    items = value if type(value) in (list, tuple) else attributes(value)
-    return {} if len(items) > _MAX_ITEMS else items if isinstance(items, dict) else dict(enumerate(items))
+    """Returns the values that an object holds, wherever Python keeps them, without running its code."""
+    kind: Any = type(value)
+    items = value if kind in (list, tuple) else attributes(value)
+    if len(items) > _MAX_ITEMS:
+        return {}
+    if issubclass(kind, list | tuple | dict | ModuleType) or not is_script_object(value):
+        return items if isinstance(items, dict) else dict(enumerate(items))
+    if issubclass(kind, type):
+        own = {key: each for key, each in vars(value).items() if not key.startswith("__")}
+        return own | {"__base__": value.__base__}
+    items = dict(items)
+    if kind is FunctionType:
+        for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
+            with suppress(ValueError):
+                items[name] = cell.cell_contents
+        return items | {at: each for at, each in enumerate(value.__defaults__ or ()) if type(each) in (list, dict)}
+    for name, slot in _slots(kind).items():
+        with suppress(AttributeError):
+            items[name] = slot.__get__(value)
+    return items | {"__class__": kind}
+
+
+def assign(owner: Any, key: Any, value: Any) -> None:
+    """Replaces one of `items_of(owner)`."""
+    kind: Any = type(owner)
+    if issubclass(kind, type):
+        type.__setattr__(owner, key, value)
+    elif kind is FunctionType and key in owner.__code__.co_freevars:
+        owner.__closure__[owner.__code__.co_freevars.index(key)].cell_contents = value
+    elif key in _slots(kind):
+        _slots(kind)[key].__set__(owner, value)
+    elif issubclass(kind, nn.Module) and key in owner._buffers:
+        owner._buffers[key] = value
+    elif kind not in (list, tuple) and (kind is not FunctionType or type(key) is str):
+        attributes(owner)[key] = value
+
+
+@cache
+def _slots(kind: type) -> dict[str, MemberDescriptorType]:
+    """These are also the parts of a bound method and of a `partial`."""
+    found = {name: each for base in kind.__mro__ for name, each in vars(base).items()}
+    return {name: each for name, each in found.items() if type(each) is MemberDescriptorType}
 
 
 def attributes(value: Any) -> dict[Any, Any]:
