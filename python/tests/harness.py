@@ -70,7 +70,7 @@ def _rank_main(function, rank, world, port, timeout, forked, out, stderr_path):
             dist.destroy_process_group()
         # A program runs this at exit, but `os._exit` skips it.
         if checkpoints := sys.modules.get("firefly.checkpoint.native"):
-            checkpoints._finish()
+            checkpoints.finish_saves()
     except BaseException as error:  # noqa: BLE001 - everything goes to the parent
         result = ("error", (type(error).__name__, str(error), traceback.format_exc()))
     out.send_bytes(pickle.dumps(result))

@@ -14,6 +14,7 @@ docs/checkpoint.md is the manual.
 
 import math
 import os
+import pathlib
 import warnings
 from collections.abc import MutableMapping, Sequence
 from typing import Any, SupportsFloat
@@ -24,6 +25,7 @@ import torch.distributed as dist
 from firefly import _trace
 from firefly._failure import clear_failure
 from firefly._paths import local_path
+from firefly.checkpoint_jobs import CheckpointJobs
 
 from . import native
 from .in_memory import FoundSnapshot, InMemoryCheckpoints
@@ -55,6 +57,7 @@ class Checkpoints:
         keep_every: int | None = None,
         keep_best: int = 1,
         any_rank: Sequence[str] = (),
+        jobs: CheckpointJobs | None = None,
     ) -> None:
         """Creates no files before the first `save` or `follow`.
 
@@ -65,12 +68,13 @@ class Checkpoints:
         keep_best   the number of checkpoints with the lowest `loss` to retain
         any_rank    names in the state, such as "meter" or "model.head", for which one rank's copy serves all ranks
                     even if they differ
+        jobs        submits a job for each checkpoint, such as an evaluation
         """
         self.folder, self.keep = os.path.abspath(local_path(folder)), keep
         self._retention = Retention(self.folder, keep, keep_every, keep_best)
         self._comparison = Comparison([any_rank] if isinstance(any_rank, str) else list(any_rank))
         self._follows = 0
-        self._group = group
+        self._group, self._jobs = group, jobs
         self.saved: int | None = None
         """The last step that was loaded from the directory or committed to it."""
         self._memory = Memory()
@@ -289,6 +293,9 @@ class Checkpoints:
             self._saving = None
             if saving is not None:
                 saving.close()
+            # This precedes the next save, which may delete a checkpoint.
+            if self._jobs is not None and ranks.rank == 0:
+                self._jobs._watch(pathlib.Path(self.folder), native.finish_saves)
 
     def _run_exists(self, run: int) -> bool:
         return os.path.exists(os.path.join(self.folder, f"run-{run}"))

@@ -188,7 +188,7 @@ _in_flight: weakref.WeakSet[_Work] = weakref.WeakSet()
 
 
 @atexit.register
-def _finish() -> None:
+def finish_saves() -> None:
     """Completes the last checkpoint before the process exits."""
     for work in list(_in_flight):
         work.complete()
