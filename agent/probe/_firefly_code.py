@@ -8,15 +8,12 @@ from __future__ import annotations
 
 import os
 import sys
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder, SourceFileLoader
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-_PROJECT_FILES = (".git", "pyproject.toml", "setup.py")
-# Installers and libraries write the modules in directories whose names contain these words.
-_GENERATED = ("cache", "-packages", "transformers_modules", "torchinductor")
 _EXIT_CANNOT_RUN = 126
 # `code_check.c` checks a file that is opened with this otherwise pointless combination.
 _CHECK_FLAGS = os.O_PATH | os.O_NOCTTY
@@ -136,38 +133,25 @@ class _Snapshot:
         builder.build = checked_build
 
 
-def _is_users_code(path: str, working_directory: str) -> bool:
-    # Each attempt gets a new copy of the probe, which is below a working directory such as `/`.
-    if any(_is_below(path, os.path.realpath(os.path.dirname(file))) for file in (os.__file__, __file__)):
-        return False
-    while path != os.sep:
-        path = os.path.dirname(path)
-        is_project = any(os.path.exists(os.path.join(path, name)) for name in _PROJECT_FILES)
-        if is_project or _is_below(working_directory, path):
-            return True
-        name = os.path.basename(path)
-        if name.startswith(".") or any(word in name for word in _GENERATED):
-            return False
-    return True
-
-
 def _watch_modules() -> None:
-    """Shows the user's modules to `code_check.c`. An import with cached bytecode would not open their source."""
-    working_directory, standard_library = os.path.realpath("/proc/self/cwd"), os.path.dirname(os.__file__)
-    get_code = SourceFileLoader.get_code
+    """Shows modules to `code_check.c`. It sees neither the source of cached bytecode, nor what the dynamic loader opens."""
 
     def check(path: str) -> None:
         # Most imports end here, without a system call.
-        if "/site-packages/" in path or "/dist-packages/" in path or _is_below(path, standard_library):
-            return
-        if _is_users_code(os.path.realpath(path), working_directory) and os.path.isfile(path):
+        if "/lib/python" not in path and os.path.isfile(path):
             os.close(os.open(path, _CHECK_FLAGS))
 
-    def checked_get_code(loader: Any, fullname: str) -> Any:
-        check(os.fspath(loader.path))
-        return get_code(loader, fullname)
+    def watch(loader_class: type, method: str) -> None:
+        load = getattr(loader_class, method)
 
-    SourceFileLoader.get_code = checked_get_code  # type: ignore[method-assign, assignment]
+        def checked_load(loader: Any, *arguments: Any, **options: Any) -> Any:
+            check(os.fspath(loader.path))
+            return load(loader, *arguments, **options)
+
+        setattr(loader_class, method, checked_load)
+
+    watch(SourceFileLoader, "get_code")
+    watch(ExtensionFileLoader, "create_module")
     check(sys.argv[0])
 
 

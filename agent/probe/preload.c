@@ -13,6 +13,7 @@ WEAK int Py_BytesMain(int, char **), PyImport_AppendInittab(const char *, void *
 WEAK void *PyRun_StringFlags(const char *, int, void *, void *, void *), *Py_BuildValue(const char *, ...);
 // Bash exports the commands of its traps. The values 0 and 1 mean that a signal has its default action, or is ignored.
 WEAK extern char *trap_list[];
+WEAK extern int last_command_exit_value;
 
 #define DIRECTORY "/firefly-probe"
 #define LIBRARY "/preload.so"
@@ -96,6 +97,9 @@ static void exit_after_trap(int number) {
     trap_list[SIGTERM] = new_trap, new_trap = NULL;
 }
 
+// The shim sends SIGURG before it ends the shell. Otherwise an EXIT trap would see the status of an earlier command.
+static void set_terminated_status(int number) { last_command_exit_value = 128 + SIGTERM; }
+
 // Ends this uv if `check-uv.sh` refuses its arguments.
 static void check_uv(int count, char **arguments) {
     char script[MAX_PATH + sizeof "/check-uv.sh"], *command[count + 2];
@@ -137,9 +141,9 @@ __attribute__((constructor)) static void add_probe(int count, char **arguments) 
     if (is_in_snapshot && name && !strncmp(name, "uv", sizeof "uv")) check_uv(count, arguments);
     if (is_shell) {
         // Bash's own handler may never return, so it must not interrupt this one.
-        static const struct sigaction ON_PREEMPTION = {
-            .sa_handler = exit_after_trap, .sa_mask = {{~0UL}}, .sa_flags = SA_RESTART};
-        if (trap_list) new_trap = malloc(MAX_TRAP_BYTES), sigaction(SIGSTKFLT, &ON_PREEMPTION, NULL);
+        static struct sigaction action = {.sa_handler = exit_after_trap, .sa_mask = {{~0UL}}, .sa_flags = SA_RESTART};
+        if (trap_list) new_trap = malloc(MAX_TRAP_BYTES), sigaction(SIGSTKFLT, &action, NULL);
+        if (&last_command_exit_value) action.sa_handler = set_terminated_status, sigaction(SIGURG, &action, NULL);
         if (is_in_path) remove_entry("PYTHONPATH=", own, own + (end - start));
         remove_entry("LD_PRELOAD=", start, end + strlen(LIBRARY));
     } else if (Py_IsInitialized && is_wanted && skips_sitecustomize()) {
@@ -188,11 +192,13 @@ static int plain_execve(const char *file, char *const arguments[], char *const e
 
 // Shells and Python call this one.
 int execve(const char *file, char *const arguments[], char *const env[]) {
+    check_unobserved_program(file, arguments, env);
     return exec_with_probe(next_execve ? next_execve : plain_execve, file, arguments, env);
 }
 
 // `env` calls this one.
 int execvp(const char *file, char *const arguments[]) {
+    check_unobserved_program(file, arguments, environ);
     if (next_execvp && !needs_entry(file, environ)) return next_execvp(file, arguments);
     return exec_with_probe(execvpe, file, arguments, environ);
 }
@@ -213,6 +219,7 @@ static int spawn(const char *file, char *const opaque[], char *const env[]) {
 // `make` calls this one.
 int posix_spawn(int *pid, const char *file, const void *actions, const void *attributes, char *const arguments[],
                 char *const env[]) {
+    check_unobserved_program(file, arguments, env);
     struct spawn_call call = {pid, actions, attributes, arguments};
     return exec_with_probe(spawn, file, (void *)&call, env);
 }

@@ -24,5 +24,7 @@ WEAK int fork(void), waitpid(int, int *, int), sigaction(int, const struct sigac
 
 // The rest of the first variable that starts with `prefix`.
 HIDDEN char *value_of(const char *prefix, char *const env[]);
-// Checks the files that a starting process names. With `is_shell`, it also checks the scripts that it opens later.
+// Checks the program of a starting process, and the script if that `is_shell`.
 HIDDEN void start_code_check(int count, char **arguments, int is_shell);
+// Checks a program that is about to start, and the files among its arguments, if it will not do so itself.
+HIDDEN void check_unobserved_program(const char *path, char *const arguments[], char *const env[]);

@@ -8,7 +8,10 @@ use scheduler_job::variables::{
     CODE_CHECK, CODE_COPY, MAX_CODE_DIGESTS, UV_ENVIRONMENT, UV_ROOT_ENVIRONMENT,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// If this variable is `1`, a restart runs edited code.
@@ -91,6 +94,36 @@ pub(super) fn start_guards(prepare: &mut Prepare) {
         true => prepare.env.insert(CODE_CHECK.into(), settings),
         false => prepare.env.remove(CODE_CHECK),
     };
+}
+
+/// Starts a statically linked program through `env`, because it cannot load the library that checks it and its arguments.
+pub(super) fn guard_static_program(command: &mut Command) {
+    if !command.get_envs().any(|(name, _)| name == CODE_CHECK) {
+        return;
+    }
+    let (program, mut wrapper) = (command.get_program().to_owned(), Command::new("/usr/bin/env"));
+    let variables = command.get_envs().filter_map(|(name, value)| Some((name, value?)));
+    wrapper.arg(&program).args(command.get_args()).env_clear().envs(variables);
+    // `env` would take a name with `=` for a variable.
+    let is_path = program.to_str().is_some_and(|name| name.contains('/') && !name.contains('='));
+    let replace = move || {
+        if is_path && is_static(Path::new(&program)) {
+            // An image may lack `env`. The program then starts as usual.
+            let _ = wrapper.exec();
+        }
+        Ok(())
+    };
+    // SAFETY: the closure only allocates memory and reads a file, which `spawn::start` allows in its child.
+    unsafe { command.pre_exec(replace) };
+}
+
+/// The name of the dynamic loader would follow the program headers.
+fn is_static(program: &Path) -> bool {
+    let mut head = Vec::new();
+    program.is_file()
+        && std::fs::File::open(program).and_then(|file| file.take(4096).read_to_end(&mut head)).is_ok()
+        && head.starts_with(b"\x7fELF")
+        && !head.array_windows().any(|bytes| bytes == b"/ld-")
 }
 
 /// Turns the check off for sessions, so that editing and running a script in one cannot end the job.

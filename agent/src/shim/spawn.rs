@@ -49,6 +49,7 @@ pub(super) fn start(
     let failed = |error: io::Error| format!("cannot start a process: {error}");
     let (reader, mut writer) = io::pipe().map_err(failed)?;
     sys::set_nonblocking(&reader).map_err(failed)?;
+    super::code::guard_static_program(&mut command);
     // SAFETY: the child only allocates memory, which the C library supports after a fork, and reads the environment,
     // which no thread of the shim changes. It never returns from this function.
     let pid = unsafe { libc::fork() };

@@ -36,6 +36,10 @@ impl StatusDir {
         user.map_or(Ok(()), |user| chown(dir, Some(user.uid), Some(user.gid)))
     }
 
+    pub(super) fn size_of(&self, name: &str) -> Option<u64> {
+        Some(self.0.join(name).symlink_metadata().ok()?.len())
+    }
+
     /// Frees the directory's memory. Returns a line for the job's log if the job has reached a limit.
     pub(super) fn release(&self) -> Option<String> {
         let space = rustix::fs::statvfs(&self.0).ok()?;
