@@ -78,8 +78,6 @@ pub(super) struct Callers {
     /// The receivers of the preemption signal. They decide for themselves what runs next.
     signalled: BTreeSet<Process>,
     traced: BTreeSet<Process>,
-    /// The shells that got the SIGTERM of a stop, by the ID of the child whose exit starts their trap.
-    trapping: BTreeMap<i32, Process>,
     /// The read ends of the programs' output at a stop. A program must not fail to save because its reader has died.
     pub(super) outputs: Vec<File>,
     /// The IDs of the processes that are held at their exit.
@@ -88,6 +86,9 @@ pub(super) struct Callers {
     pub(super) is_interrupted: bool,
     /// The first failure among the programs and their launchers, or else their success.
     exit: Option<Exit>,
+    /// A stop has interrupted the programs, and no preemption.
+    is_stop: bool,
+    /// A caller has been terminated for a preemption.
     has_terminated: bool,
     /// The programs that are held at an exit with the code for a preemption, and whose callers are not watched yet.
     pub(super) saved: Vec<i32>,
@@ -133,16 +134,27 @@ impl Callers {
         self.stop_exposed();
     }
 
-    /// Watches a program that is about to be stopped. Its scripts get SIGTERM with it, as under Slurm.
-    pub(super) fn watch_stopped(&mut self, tree: &Tree, program: &Member) {
-        let path: Vec<&Member> = [program].into_iter().chain(tree.ancestors(program)).collect();
-        for [child, shell] in path.array_windows().filter(|[_, shell]| traps::can_append_exit(shell)) {
-            self.trace(child.process);
-            self.trapping.insert(child.process.pid, shell.process);
+    /// Watches the callers of the programs that a stop is about to signal. Returns the scripts that must not get SIGTERM
+    /// with them.
+    pub(super) fn watch_stopped(
+        &mut self,
+        tree: &Tree,
+        programs: &[&Member],
+        has_peers: bool,
+    ) -> BTreeSet<Process> {
+        let mut seen = BTreeSet::new();
+        for program in programs {
+            self.is_stop |= !self.is_interrupted;
+            self.is_interrupted = true;
+            // make forwards SIGTERM to its recipe, waits for it, and then exits.
+            let early = tree.ancestors(program).filter(|caller| {
+                seen.insert(caller.process) && (caller.is_make() || traps::prepare_early_trap(caller))
+            });
+            self.note_receivers(&Vec::from_iter(early));
+            self.watch(tree, program, has_peers);
         }
-        self.programs.insert(program.process);
-        let writers = self.watch_readers(tree, &path);
-        self.is_interrupted |= writers.keys().any(|reader| self.callers.contains_key(reader));
+        let is_script = |caller: &Caller| caller.is_shell && caller.writer.is_none();
+        seen.into_iter().filter(|process| self.callers.get(process).is_some_and(is_script)).collect()
     }
 
     /// Watches the later stages of the pipelines that a program and its ancestors write to, except plain filters.
@@ -185,7 +197,6 @@ impl Callers {
     /// Records that a traced process is held at its exit.
     pub(super) fn note_exit(&mut self, pid: i32, exit: Exit) {
         self.held.insert(pid);
-        self.trapping.remove(&pid).into_iter().for_each(traps::append_exit);
         self.saved.extend((exit == SAVED).then_some(pid));
         let is_awaited =
             self.callers.values().flat_map(|caller| caller.awaited.keys()).any(|other| other.pid == pid);
@@ -202,7 +213,7 @@ impl Callers {
     }
 
     /// Terminates the callers whose programs have exited, and releases the exits that no caller can act on any more.
-    /// Returns whether a caller has been terminated.
+    /// Returns whether a caller has been terminated for a preemption.
     pub(super) fn poll(&mut self) -> bool {
         self.stop_exposed();
         let has_exited = |process: &Process| self.held.contains(&process.pid) || !is_running(*process);
@@ -223,7 +234,7 @@ impl Callers {
             if caller.must_survive || (!is_late && (is_piped || caller.writer.is_some())) {
                 return false;
             }
-            self.has_terminated = true;
+            self.has_terminated = !self.is_stop;
             !caller.may_continue || caller.has_run_handler(*process)
         };
         for (process, caller) in self.callers.extract_if(.., is_due) {

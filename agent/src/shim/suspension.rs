@@ -5,8 +5,10 @@ use super::ear::Ear;
 use super::{Shim, name};
 use crate::files::{self, Suspend};
 use crate::signalling::{Evidence, Kind, Member, Tree};
-use crate::{signals, state_file, sys};
+use crate::sys::{self, Process};
+use crate::{signals, state_file};
 use rustix::process::Signal;
+use std::collections::BTreeSet;
 
 impl Shim {
     /// Searches for the programs that may save, and sends them the preemption signal once it is due.
@@ -59,17 +61,14 @@ impl Shim {
     }
 
     /// At a stop, a wrapper gets SIGTERM only after its program. It must not take that program's exit for a success.
-    pub(super) fn watch_wrappers(&mut self) {
+    /// Returns the scripts among the wrappers.
+    pub(super) fn watch_wrappers(&mut self) -> BTreeSet<Process> {
         let tree = self.tree();
-        for program in tree.programs(Signal::TERM, Evidence::Specific) {
+        let programs = tree.programs(Signal::TERM, Evidence::Specific);
+        for program in &programs {
             self.callers.outputs.extend([1, 2].into_iter().filter_map(|fd| program.open_other_end(fd)));
-            if tree.ancestors(program).any(|ancestor| ancestor.kind == Kind::Other) {
-                self.callers.is_interrupted = true;
-                self.callers.watch(&tree, program, self.prepare.nodes > 1);
-            } else {
-                self.callers.watch_stopped(&tree, program);
-            }
         }
+        self.callers.watch_stopped(&tree, &programs, self.prepare.nodes > 1)
     }
 
     fn tree(&self) -> Tree {
@@ -97,7 +96,7 @@ impl Shim {
         }
         if std::mem::take(&mut self.callers.has_skipped_trap) {
             self.streams.announce(
-                "firefly: the preempted script was ended without its TERM trap, after which it would have run its next \
+                "firefly: the script was ended without its TERM trap, after which it would have run its next \
                  command; end the trap with `exit`",
             );
         }

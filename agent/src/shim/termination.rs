@@ -1,7 +1,7 @@
 //! Delivery of SIGTERM to all of a rank's processes. Each gets it once, because many programs abort at a second one.
 
 use crate::signalling::GroupTermination;
-use crate::sys;
+use crate::sys::{self, Process};
 use rustix::process::{Pid, getpgid};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -13,15 +13,17 @@ pub(super) struct Termination {
     /// Those in which some processes get the signal later.
     unfinished: Vec<GroupTermination>,
     trace_dir: Option<PathBuf>,
+    /// The scripts that [`super::callers::Callers`] terminates after their programs have exited.
+    scripts: BTreeSet<Process>,
 }
 
 impl Termination {
     /// Signals the command's process group, and the daemons that have left it. Processes in other groups are left to
     /// their parents, which forward the signal.
-    pub(super) fn begin(&mut self, leader: i32, trace_dir: Option<PathBuf>) {
+    pub(super) fn begin(&mut self, leader: i32, trace_dir: Option<PathBuf>, scripts: BTreeSet<Process>) {
         // Listed first, because the signal makes more orphans.
         let orphans = sys::children();
-        self.trace_dir = trace_dir;
+        (self.trace_dir, self.scripts) = (trace_dir, scripts);
         self.signal_group(leader);
         self.signal_groups_of(&orphans);
     }
@@ -45,7 +47,7 @@ impl Termination {
 
     fn signal_group(&mut self, group: i32) {
         if self.groups.insert(group) {
-            let termination = GroupTermination::begin(group, self.trace_dir.as_deref(), true);
+            let termination = GroupTermination::begin(group, self.trace_dir.as_deref(), Some(&self.scripts));
             self.groups.extend(&termination.other_groups);
             self.unfinished.push(termination);
         }

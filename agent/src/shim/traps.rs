@@ -3,7 +3,7 @@
 //! In Bash, `agent/probe/preload.c` appends an `exit` to the trap. Any other shell gets SIGTERM only if its text shows
 //! that the trap exits, and is otherwise ended by a signal that scripts do not trap.
 
-use crate::signalling::{Evidence, Kind, Member};
+use crate::signalling::{Evidence, Kind, Member, mark_terminated};
 use crate::sys::{self, Process};
 use crate::worker::Task;
 use firefly_types::procfs::{StatFields, read_stat};
@@ -17,15 +17,21 @@ pub(super) const UNTRAPPED: Signal = Signal::VTALARM;
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 
-/// Whether a process is a Bash with the probe's library, and may have a trap for SIGTERM.
-pub(super) fn can_append_exit(shell: &Member) -> bool {
-    shell.kind == Kind::Shell
-        && [Signal::TERM, Signal::STKFLT].iter().all(|s| shell.catches(*s, Evidence::Any))
+/// Whether a script is to get the SIGTERM of a stop at once, as under Slurm, because its trap may tell the program to
+/// save. It then exits after that trap. A Bash with an EXIT trap must wait, because that may delete the program's files.
+pub(super) fn prepare_early_trap(shell: &Member) -> bool {
+    if shell.kind != Kind::Shell || !shell.catches(Signal::TERM, Evidence::Specific) {
+        return false;
+    }
+    let can_append_exit = shell.catches(Signal::STKFLT, Evidence::Any);
+    if can_append_exit {
+        sys::signal(shell.process, Signal::STKFLT);
+    }
+    can_append_exit || has_exiting_trap(shell.process) == Some(true)
 }
 
-/// Makes such a shell exit after its trap, unless that has already started.
-pub(super) fn append_exit(shell: Process) {
-    sys::signal(shell, Signal::STKFLT);
+fn has_exiting_trap(shell: Process) -> Option<bool> {
+    Task::start(READ_TIMEOUT, move |_| trap_exits(&script_of(shell))).wait().flatten()
 }
 
 /// Signals a stopped shell so that it ends when it continues. Returns whether that skips a trap.
@@ -41,12 +47,13 @@ pub(super) fn terminate(shell: Process) -> bool {
     } else if catches(Signal::STKFLT) {
         (&[Signal::STKFLT, Signal::TERM], false)
     } else {
-        match Task::start(READ_TIMEOUT, move |_| trap_exits(&script_of(shell))).wait().flatten() {
+        match has_exiting_trap(shell) {
             Some(true) => (&[Signal::TERM], false),
             // With an EXIT trap, Bash catches all signals.
             found => (&[UNTRAPPED], found.is_some() || !catches(UNTRAPPED)),
         }
     };
+    mark_terminated(shell);
     signals.iter().for_each(|signal| sys::signal(shell, *signal));
     skips_trap
 }

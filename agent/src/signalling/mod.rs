@@ -11,7 +11,7 @@ pub(crate) use tree::{Kind, Member, Tree, classify, is_running};
 
 use crate::sys::{self, Process};
 use rustix::process::Signal;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 /// Signals the process group that `leader` leads, except for the data loader workers of a program that
@@ -23,6 +23,11 @@ pub(crate) fn signal_group(leader: i32, signal: Signal) {
     let is_spared =
         |member: &Member| member.kind == Kind::LoaderWorker && tree.ancestors(member).any(catches);
     signal_group_except(&tree, leader, signal, is_spared);
+}
+
+/// Sets `$?` in a Bash with the probe's library, so that its EXIT trap sees a failure. Other shells ignore the signal.
+pub(crate) fn mark_terminated(shell: Process) {
+    sys::signal(shell, Signal::URG);
 }
 
 fn signal_group_except(tree: &Tree, group: i32, signal: Signal, is_spared: impl Fn(&Member) -> bool) {
@@ -66,8 +71,15 @@ pub(crate) struct GroupTermination {
 
 impl GroupTermination {
     /// Sends SIGTERM to a group of this process's descendants. `trace_dir` is as in [`Tree::read`]. With
-    /// `holds_exits`, no wrapper can see its program's exit, so even one without a handler can wait for its signal.
-    pub(crate) fn begin(group: i32, trace_dir: Option<&Path>, holds_exits: bool) -> Self {
+    /// `held_scripts`, the caller holds the programs' exits, and terminates those scripts itself. No wrapper can then see
+    /// its program's exit, so even one without a handler can wait for its signal.
+    pub(crate) fn begin(
+        group: i32,
+        trace_dir: Option<&Path>,
+        held_scripts: Option<&BTreeSet<Process>>,
+    ) -> Self {
+        let holds_exits = held_scripts.is_some();
+        let is_held = |member: &Member| held_scripts.is_some_and(|all| all.contains(&member.process));
         let tree = Tree::read(std::process::id().cast_signed(), trace_dir, &[]);
         let (mut termination, mut outside) = (Self::default(), Vec::new());
         let mut forwarded = Vec::new();
@@ -88,7 +100,9 @@ impl GroupTermination {
                 forwarded.push(child.process);
             }
             if receiver.group != group {
-                if launchers.is_empty() {
+                let has_held_script =
+                    tree.ancestors(receiver).any(|above| above.group == group && is_held(above));
+                if launchers.is_empty() && !has_held_script {
                     continue;
                 }
                 outside.push(receiver.process);
@@ -103,11 +117,14 @@ impl GroupTermination {
         termination.launchers.dedup();
         termination.readers = pipe_readers(&tree, group);
         let is_deferred = |member: &Member| {
-            termination.readers.contains_key(&member.process)
+            is_held(member)
+                || termination.readers.contains_key(&member.process)
                 || forwarded.contains(&member.process)
                 || termination.launchers.contains(&member.process)
                 || termination.workers.contains(&member.process)
         };
+        let shells = tree.members.iter().filter(|member| member.group == group && member.kind == Kind::Shell);
+        shells.for_each(|shell| mark_terminated(shell.process));
         signal_group_except(&tree, group, Signal::TERM, is_deferred);
         outside.into_iter().for_each(|process| sys::signal(process, Signal::TERM));
         termination

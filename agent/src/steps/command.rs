@@ -242,7 +242,7 @@ async fn supervise(
                 sys::signal_group(group, Signal::HUP);
             } else {
                 let trace_dir = std::env::var_os(firefly_types::trace::DIR_VARIABLE);
-                let termination = GroupTermination::begin(group, trace_dir.as_deref().map(Path::new), false);
+                let termination = GroupTermination::begin(group, trace_dir.as_deref().map(Path::new), None);
                 deferred = Some((termination, Instant::now() + grace));
             }
         }

@@ -149,7 +149,7 @@ if len(signals) < 2 and not os.path.exists(name + ".cleaned"):
     Path(name + ".saved").touch()
 "#;
 
-const PIPELINE_FILES: [(&str, &str); 14] = [
+const PIPELINE_FILES: &[(&str, &str)] = &[
     (
         "events.py",
         "import asyncio, os, sys\nasync def main():\n \
@@ -196,6 +196,12 @@ const PIPELINE_FILES: [(&str, &str); 14] = [
         "waits.sh",
         "clean() { touch $FIREFLY_JOB_ID.0.cleaned; }; trap clean TERM; python3 -S train.py & wait; . ./publish",
     ),
+    ("forwards.bash", "trap 'wait $p' TERM\npython3 -S train.py & p=$!\nwait $p\n. ./publish"),
+    ("exit.bash", "trap '[ $? = 0 ] && . ./publish' EXIT\npython3 -S train.py"),
+    (
+        "twice.bash",
+        "trap : TERM; trap '[ -e $FIREFLY_JOB_ID.0.saved ] || . ./publish' EXIT; python3 -S train.py & wait; wait",
+    ),
 ];
 
 async fn start_pipelines(cluster: &Cluster, commands: &[&str]) -> Vec<u64> {
@@ -240,8 +246,10 @@ async fn nothing_runs_after_a_preempted_program() {
         "python3 -S train.py | python3 -S stage.py",
         "exec python3 -S events.py python3 -S train.py",
         "timeout 1000 python3 -S train.py | cat | python3 -S stage.py",
+        "exec bash forwards.bash",
+        "exec bash exit.bash",
     ];
-    let cluster = Cluster::start(quick(), &[25]).await;
+    let cluster = Cluster::start(quick(), &[27]).await;
     let dir = cluster.dir.path();
     let jobs = start_pipelines(&cluster, &commands).await;
     for id in &jobs {
@@ -267,7 +275,7 @@ async fn nothing_runs_after_a_preempted_program() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_runs_after_a_stopped_program() {
-    let cluster = Cluster::start(quick(), &[9]).await;
+    let cluster = Cluster::start(quick(), &[18]).await;
     let dir = cluster.dir.path();
     let commands = [
         "exec make",
@@ -279,6 +287,15 @@ async fn nothing_runs_after_a_stopped_program() {
         "python3 -S train.py | python3 -S stage.py",
         "exec bash continues.sh",
         "log=$(python3 -S train.py short); . ./publish",
+        "exec bash forwards.bash",
+        "exec sh forwards.bash",
+        "trap '' TERM; python3 -S train.py && . ./publish",
+        "exec bash exit.bash",
+        "exec bash inner.sh",
+        "exec sh trap.sh",
+        "timeout 1000 python3 -S train.py; . ./publish",
+        "setsid python3 -S train.py; . ./publish",
+        "exec bash twice.bash",
     ];
     let jobs = start_pipelines(&cluster, &commands).await;
     for id in &jobs {
@@ -289,5 +306,28 @@ async fn nothing_runs_after_a_stopped_program() {
         cluster.wait_state(id, JobState::Stopped).await;
         let exists = |suffix: &str| dir.join(format!("{id}.{suffix}")).exists();
         assert_eq!((exists("0.saved"), exists("published")), (true, false), "{command}");
+        assert_eq!(exists("0.cleaned"), command.contains(".sh"), "{command}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopped_script_runs_its_term_trap_at_once_and_its_exit_trap_sees_a_failure() {
+    let cluster = Cluster::start(quick(), &[2]).await;
+    let dir = cluster.dir.path();
+    let ready = "touch $FIREFLY_JOB_ID.0.ready";
+    let note = "echo $? > $FIREFLY_JOB_ID.status";
+    let ignoring = "import os, signal, sys, time\nsignal.signal(signal.SIGTERM, lambda *_: None)\n\
+                    os.system(sys.argv[1])\ntime.sleep(1000)";
+    std::fs::write(dir.join("ignoring.py"), ignoring).unwrap();
+    let commands = [
+        format!("exec bash -c 'trap \"{}\" EXIT; sleep 1000 & {ready}; wait'", note.replace("$?", "\\$?")),
+        // Only the trap can end this program before the grace period is over.
+        format!("trap '{note}; kill -KILL $!; exit' TERM; python3 -S ignoring.py '{ready}' & wait"),
+    ];
+    for id in start_pipelines(&cluster, &commands.each_ref().map(String::as_str)).await {
+        let request = wire::StopJobRequest { job: id.to_string(), reason: String::new() };
+        cluster.client().await.stop_job(request).await.unwrap();
+        cluster.wait_state(id, JobState::Stopped).await;
+        assert_ne!(std::fs::read_to_string(dir.join(format!("{id}.status"))).unwrap(), "0\n");
     }
 }

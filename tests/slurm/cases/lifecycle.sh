@@ -47,6 +47,20 @@ scancel "$J"
 outcome
 cat log
 
+#### cancel-after-a-trap
+cat >program.py <<'END'
+import signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: (time.sleep(1), sys.exit()))
+open("started", "w")
+time.sleep(300)
+END
+printf '%s\n' '#!/bin/bash' 'trap "kill \$!; wait; echo trap >>log" TERM' 'python3 program.py & wait' 'echo published >>log' >script
+submit -o /dev/null script
+await '[ -e started ]'
+scancel "$J"
+outcome
+cat log
+
 #### cancel-grace-of-a-step
 cat >program <<'END'
 trap 'sleep 2; echo saved >>log; exit' TERM
