@@ -35,7 +35,17 @@ pub async fn snapshots(context: &Context, spec: &JobSpec) -> Result<Vec<String>>
         let cause = match id {
             _ if !is_related || other.working_directory.is_empty() => continue,
             None if is_over || spec.snapshot.is_empty() => continue,
-            Some(_) if spec.snapshot.is_empty() => "it writes into its code snapshot, and this job has none",
+            // A job that waits only for a start expects no output, and one inside the snapshot reads it there.
+            Some(id)
+                if spec.snapshot.is_empty() && (after.start || directory.iter().any(|name| name == id)) =>
+            {
+                continue;
+            }
+            Some(_) if spec.snapshot.is_empty() => bail!(
+                "cannot give the job the output of {name}: it writes into its code snapshot, so this job would read \
+                 older files in {}; add --snapshot, or set --workdir to a directory outside it",
+                theirs.display()
+            ),
             None => "it has no code snapshot, and may still change the working directory",
             Some(_) if theirs != directory || other.user != user => {
                 "it has the code snapshot of another directory or user"

@@ -2,8 +2,8 @@
 
 use crate::containers::script;
 use crate::training::{status, wait_and_explain};
-use firefly_tests::eventually;
 use firefly_tests::images::{is_supported, mounted_cluster};
+use firefly_tests::{Cluster, eventually};
 
 const PROJECT: &str = "mkdir -p lib data; echo 'echo old' > lib/code.sh; echo large > data/set; echo data > .gitignore
     printf '#!/bin/sh\\n. lib/link.sh; cat data/set 2>/dev/null; echo result > result\\n' > run.sh; chmod +x run.sh
@@ -67,6 +67,9 @@ fn a_snapshot_gets_the_output_of_its_dependencies_or_is_refused() {
     let rerun = "ff job wait $(ff job rerun --snapshot j2 -- cat last tracked) >&2; ff job logs --rank 1 j7";
     assert_eq!(run(&format!("{rerun} | sed 's/.* //'")).ok(), "1\nlive\n");
     run("ff job submit --after j1 true").fails(1, "it writes into its code snapshot");
+    // A job that runs inside that snapshot reads the output there.
+    let inside = mount.join(&status(&cluster, "j1")["snapshot"].as_str().unwrap()[1..]);
+    script(&cluster, &inside, "ff run --after j1 true").ok();
 
     // A dependency's deletions apply, and the user's later edits outrank its changes.
     let text = "mkdir ../b; cd ../b; echo old | tee gone back edited > written
@@ -241,6 +244,56 @@ fn editable_installs_lead_to_the_snapshot_and_a_job_cannot_repoint_them() {
 }
 
 #[test]
+fn a_restart_refuses_code_that_it_reaches_indirectly() {
+    let cluster = Cluster::start();
+    let project = "mkdir src old new; echo 'print(1)' | tee src/t.py > old/t.py; echo 'print(2)' > new/t.py
+        echo 'print(3)' > src/unused.py; ln -s old current; echo 'a: 1' | tee old/c.yaml > c.yaml
+        echo 'int main() {}' > m.c; cp ../static .";
+    let build = "echo 'int main(int n, char **a) { return system(a[1]) != 0; }' | cc -include stdlib.h -static -xc - -o static";
+    script(&cluster, cluster.dir(), build).ok();
+    let (edit, unused, relink) = ("echo >> src/t.py", "echo >> src/unused.py", "ln -sfn new current");
+    let copy = "d=$(mktemp -dp .); cp -r src $d; python3 -S $d/src/t.py";
+    let archive = "d=$(mktemp -dp .); tar c src | tar xC $d; python3 -S $d/src/t.py";
+    let own_link = "cat current/c.yaml; d=$(mktemp -dp .); echo $d > $d/c.yaml; ln -sfn $d current";
+    // The program that starts the script, the script, the user's edit, and the file that the refusal names.
+    let cases = [
+        ("sh -c", copy, edit, Some("src/t.py")),
+        ("sh -c", copy, unused, None),
+        ("sh -c", archive, edit, Some("src/t.py")),
+        ("sh -c", archive, unused, None),
+        ("sh -c", "cc -fsyntax-only m.c", "echo >> m.c", Some("m.c")),
+        ("sh -c", "python3 -S current/t.py", relink, Some("current")),
+        ("sh -c", "(cd current; python3 -S t.py)", relink, Some("current")),
+        ("sh -c", "python3 -S current/t.py", "ln -sfn old current", None),
+        ("sh -c", own_link, unused, None),
+        ("sh -c", "./static true c.yaml", "echo >> c.yaml", Some("c.yaml")),
+        ("sh -c", "ls c.yaml src/*.py", "echo >> c.yaml; echo >> src/t.py", None),
+        ("./static", "true", "cp static next; echo >> next; mv next static", Some("static")),
+        ("./static", "true", unused, None),
+    ];
+    std::thread::scope(|scope| {
+        for (number, (program, command, edit, changed)) in cases.into_iter().enumerate() {
+            let cluster = &cluster;
+            scope.spawn(move || {
+                let name = format!("case{number}");
+                let text = format!(
+                    "mkdir {name}; cd {name}; {project}; sleep 0.1
+                     ff job submit --name {name} --max-restarts 1 -- {program} '{command}
+                         [ -e go ] || {{ touch started; until [ -e go ]; do sleep 0.05; done; exit 1; }}'
+                     until [ -e started ]; do sleep 0.05; done; {edit}; sleep 0.1; touch go; {}",
+                    wait_and_explain(&name)
+                );
+                let ran = script(cluster, cluster.dir(), &text);
+                match changed {
+                    Some(file) => ran.fails(126, &format!("{file} has changed since its first attempt")),
+                    None => drop(ran.ok()),
+                }
+            });
+        }
+    });
+}
+
+#[test]
 fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
     if !is_supported() {
         return;
@@ -250,10 +303,10 @@ fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
     let project = "echo 'V = 1' > model.py; echo 'a: 1' > run.yaml; echo 'import model' > unused.py
         mkdir $PWD.lib; touch $PWD.lib/library.py; export PYTHONPATH=$PWD.lib
         echo '. ./vars' > task1.sh; mkdir last; touch last/c.yaml unused.yaml vars hydra.yaml log.yaml state.yaml moved.yaml; echo {} > ds_1.json
-        echo 'n=1; bash task$n.sh || true; python3 -Sc 0 --deepspeed ds_$n.json
-              python3 -Sc 0 state.yaml moved.yaml; echo $FIREFLY_EPOCH > new; cp new state.yaml
+        echo 'n=1; bash task$n.sh || true; cat ds_$n.json run.yaml >&2
+              cat state.yaml moved.yaml >&2; echo $FIREFLY_EPOCH > new; cp new state.yaml
               perl -e \"rename q(new), q(moved.yaml)\"
-              python3 -Sc 0 last/c.yaml; cp -r last next; rm -r last; mv next last; truncate -s +1 last/c.yaml
+              cat last/c.yaml >&2; cp -r last next; rm -r last; mv next last; truncate -s +1 last/c.yaml
               cp unused.* last; python3 -Sc \"import shutil; shutil.copy(\\\"unused.yaml\\\", \\\"last\\\")\"' > inner.sh
         echo 'import model, sys; sys.path.append(\"cache\"); import generated; print(model.V)' > train.py
         echo 'import library, os; os.path.exists(\"go\") and __import__(\"late\"); open(\"late.py\", \"a\")' >> train.py
