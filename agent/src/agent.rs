@@ -66,7 +66,7 @@ pub async fn serve(config: AgentConfig, stop: CancellationToken) -> Result<Runni
     let pulse = ranks.pulse.clone();
     let (first_query, gpus_queried) = oneshot::channel();
     let interval = Duration::from_millis(config.checks.interval_ms.max(100));
-    let driver = Driver { simulation: config.simulation.clone(), ..Driver::new(config.gpu_root.clone()) };
+    let driver = Driver::of(&config);
     tokio::spawn(pulse.clone().watch_gpus(driver, interval, first_query, stop.clone()));
     tokio::spawn(HealthChecker::new(&config, pulse.clone()).run(stop.clone()));
     crate::container::keep_images_mounted(&config, stop.clone());

@@ -17,6 +17,7 @@
 //!     prepare.json      agent -> shim: what to run (mode 0600: holds the job's secret)
 //!     start.json        agent -> shim: the barrier is open
 //!     stop.json         agent -> shim: end it
+//!     violation.json    agent -> shim: fail with this reason; see `rank::gpu_shares`
 //!     time_left.json    agent -> shim: the attempt's new time limit in milliseconds
 //!     status.json       shim -> agent
 //!     ctl               fifo: agent -> shim
@@ -92,6 +93,9 @@ pub(crate) struct Prepare {
     /// Their indices for `CUDA_VISIBLE_DEVICES`, in PCI order. `None` if only their UUIDs are safe.
     #[serde(default)]
     pub(crate) cuda_indices: Option<Vec<usize>>,
+    /// The GPU memory that the job's ranks may use together, if it shares a GPU. Otherwise 0.
+    #[serde(default)]
+    pub(crate) gpu_share_bytes: u64,
     /// The job's cores, which NUMA binding must leave available. `None` disables the binding.
     #[serde(default)]
     pub(crate) numa_cores: Option<u32>,
@@ -184,9 +188,11 @@ pub(crate) struct Prepare {
     /// `limits.writable_layer` in bytes, if it is set.
     #[serde(default)]
     pub(crate) layer_bytes: Option<u64>,
-    /// These four are as in `JobSpec` and `PrepareRank`.
+    /// These five are as in `JobSpec` and `PrepareRank`.
     #[serde(default)]
     pub(crate) ports: Vec<String>,
+    #[serde(default)]
+    pub(crate) earlier_ports: Vec<u16>,
     #[serde(default)]
     pub(crate) idle_timeout_ms: u64,
     #[serde(default)]
@@ -309,7 +315,12 @@ pub(crate) struct Start {
     pub(crate) master_port: u16,
     #[serde(default)]
     pub(crate) hosts: Vec<String>,
+    #[serde(default)]
+    pub(crate) role_variables: BTreeMap<String, String>,
 }
+
+/// The file with the reason for which the agent wants a rank to fail.
+pub(crate) const VIOLATION: &str = "violation.json";
 
 /// End it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -338,6 +349,9 @@ pub(crate) struct Status {
     /// Leader of the rank's session and process group.
     pub(crate) process: Option<Process>,
     pub(crate) master_port: u16,
+    /// The numbers of the named ports.
+    #[serde(default)]
+    pub(crate) ports: Vec<u16>,
     pub(crate) exit_code: Option<i32>,
     pub(crate) signal: Option<i32>,
     /// While the rank runs: why its killed processes cannot exit.

@@ -29,6 +29,7 @@ pub(crate) fn next(ranks: &mut Ranks) -> Vec<wire::AgentLog> {
         }
         let (epoch, index) = (rank.key.epoch, rank.key.rank);
         let chunks = batch.lines.into_iter().map(|line| wire::LogChunk {
+            role: String::new(),
             epoch,
             rank: index,
             unix_ms: line.unix_ms,

@@ -5,6 +5,7 @@ use crate::sys::{self, Process};
 use crate::worker::Worker;
 use crate::{files, signals};
 use firefly_proto::scheduler as wire;
+use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -18,6 +19,11 @@ pub(crate) fn usage(_: &Worker, shim: Process) -> wire::Used {
         .fold([0, 0], |[read, written], [r, w]| [read + r, written + w]);
     let seen_unix_ms = sys::unix_ms();
     wire::Used { cpu_ms, memory_bytes, read_bytes, written_bytes, seen_unix_ms, ..wire::Used::default() }
+}
+
+/// The sum of the amounts of a shim's descendants, given by process ID.
+pub(crate) fn total(_: &Worker, shim: Process, amounts: &BTreeMap<u32, u64>) -> u64 {
+    sys::descendants(shim.pid.cast_unsigned()).iter().filter_map(|pid| amounts.get(pid)).sum()
 }
 
 pub(crate) fn signal(_: &Worker, first: Process, is_batch: bool, order: &wire::SignalRank) {

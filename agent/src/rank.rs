@@ -1,6 +1,7 @@
 //! The ranks of this node, as the agent sees them: folders, shims and what was said about them.
 
 mod creation;
+mod gpu_shares;
 mod orders;
 mod state;
 
@@ -12,7 +13,7 @@ use crate::enforcer::{Confinement, Enforcer};
 use crate::error::AgentError;
 use crate::features::Feature;
 use crate::files::{self, Imports, Prepare, State, Status};
-use crate::gpu::{EXPECTED_VARIABLE, GpuSummary, GpuTracker};
+use crate::gpu::{Driver, EXPECTED_VARIABLE, GpuSummary, GpuTracker};
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::memory_checkpoints::MemoryCheckpoints;
@@ -27,6 +28,7 @@ use creation::{CreateError, never_ran};
 use firefly_control::{JOB_SCHEDULER, JOB_TOKEN};
 use firefly_proto::scheduler as wire;
 use firefly_types::{ByteSize, NodeId, lock};
+use gpu_shares::GpuShares;
 use state::Rank;
 use std::collections::BTreeMap;
 use std::fs;
@@ -73,6 +75,7 @@ pub(crate) struct Ranks {
     pub(crate) checks: HealthReporter,
     pub(crate) tmp: Tmp,
     gpus: GpuTracker,
+    gpu_shares: GpuShares,
     numa_binding: bool,
     mount_source: String,
     shared_dir: Option<PathBuf>,
@@ -128,6 +131,7 @@ impl Ranks {
             checks: HealthReporter::new(config.checks.clone()),
             tmp,
             gpus: GpuTracker::open(state_dir, config),
+            gpu_shares: GpuShares::new(Driver::of(config)),
             numa_binding: config.limits.numa_binding,
             mount_source: config.mount_source.clone(),
             shared_dir: config.shared_dir.clone(),
@@ -208,6 +212,7 @@ impl Ranks {
                 tracing::warn!(rank = %rank.key, error = %e, "cannot refresh the rank's status");
             }
         }
+        self.gpu_shares.poll(&mut self.map);
         let runs = |rank: &&Rank| rank.status.as_ref().is_some_and(|s| s.state == State::Running);
         self.pulse.ranks.store(self.map.values().filter(runs).count() as u64, Ordering::Relaxed);
         self.pulse.has_blocked_rank.store(self.map.values().any(Rank::is_blocked), Ordering::Relaxed);
@@ -357,6 +362,7 @@ impl Ranks {
                 .devices
                 .as_ref()
                 .and_then(|own| self.gpus.cuda_indices(&self.pulse.gpus, own, has_gpu_filter)),
+            gpu_share_bytes: gpus.share_bytes(spec.gpu_share),
             devices: gpus.devices,
             numa_cores: self.numa_binding.then(|| order.part.map_or_else(cgroup::cores, |part| part.cores)),
             saved_step: order.saved_step,
@@ -391,6 +397,7 @@ impl Ranks {
             imports: self.imports.clone(),
             layer_bytes: self.layer_bytes,
             ports: spec.ports,
+            earlier_ports: order.earlier_ports.iter().filter_map(|port| u16::try_from(*port).ok()).collect(),
             idle_timeout_ms: spec.idle_timeout_ms,
             snapshot: spec.snapshot,
             pins: spec.pins,
@@ -458,8 +465,11 @@ impl Ranks {
         let key = Key { job: order.job_id, epoch: order.epoch, rank: order.rank };
         let rank = self.map.get_mut(&key)?;
         match rank.take_input(order) {
-            Ok(true) => return Some(rank.input_taken()),
-            Ok(false) => rank.input_owed = true,
+            // The scheduler sends the next chunk at the acknowledgement, and would have to repeat one that does not fit.
+            Ok(true) if order.end || rank.accepts_input(rank.input_taken().taken) => {
+                return Some(rank.input_taken());
+            }
+            Ok(_) => rank.input_owed = true,
             // The scheduler sends it again.
             Err(e) => tracing::warn!(rank = %key, error = %e, "cannot store the rank's input"),
         }

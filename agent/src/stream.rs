@@ -86,6 +86,7 @@ pub(crate) async fn attach(
         can_run_images,
         has_fencing: crate::fencing::is_supported(&config.mount_source),
         has_check_requests: true,
+        has_roles: true,
         unavailable: unavailable.clone().into_iter().collect(),
         tmp_bytes: ranks.tmp.capacity(),
         last_job_id: ranks.last_job(),

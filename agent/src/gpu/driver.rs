@@ -2,7 +2,7 @@
 //! process, so a hung driver blocks only the thread that waits for it.
 
 use crate::check_result::clean;
-use crate::config::Simulation;
+use crate::config::{AgentConfig, Simulation};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
@@ -54,9 +54,14 @@ impl Gpu {
         }
     }
 
+    /// The memory that programs can use.
+    pub(crate) fn usable_mib(&self) -> Option<u32> {
+        Some((self.readings[2]? + self.readings[3]?) as u32)
+    }
+
     /// The size on the data sheet. Error correction and the driver take up to a tenth: an L4 of 24 GiB reports 22.
     pub(crate) fn memory_gib(&self) -> Option<u32> {
-        let reported = ((self.readings[2]? + self.readings[3]?) / 1024.0).round() as u32;
+        let reported = (f64::from(self.usable_mib()?) / 1024.0).round() as u32;
         let nominal = reported.checked_next_multiple_of(8)?;
         Some(if nominal - reported <= nominal / 10 { nominal } else { reported })
     }
@@ -105,6 +110,21 @@ pub(crate) struct Driver {
 impl Driver {
     pub(crate) fn new(root: PathBuf) -> Self {
         Self { program: "nvidia-smi".into(), modprobe: "nvidia-modprobe".into(), root, simulation: None }
+    }
+
+    pub(crate) fn of(config: &AgentConfig) -> Self {
+        Self { simulation: config.simulation.clone(), ..Self::new(config.gpu_root.clone()) }
+    }
+
+    /// The bytes of GPU memory of each process, by its ID. Blocks for as long as the driver does. The health check
+    /// reports a driver that fails.
+    pub(crate) fn process_memory(&self) -> BTreeMap<u32, u64> {
+        let rows = self.run(&["--query-compute-apps=pid,used_memory", "--format=csv,noheader,nounits"]);
+        let parse = |row: &str| {
+            let (pid, mib) = row.split_once(',')?;
+            Some((pid.trim().parse().ok()?, u64::from(mib.trim().parse::<u32>().ok()?) << 20))
+        };
+        rows.unwrap_or_default().lines().filter_map(parse).collect()
     }
 
     /// Queries all GPUs. Blocks for as long as the driver does.

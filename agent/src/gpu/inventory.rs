@@ -21,6 +21,8 @@ pub(crate) struct Device {
     pub(crate) model: String,
     /// 0 if it is unknown.
     pub(crate) memory_gib: u32,
+    /// The part of that which programs can use.
+    pub(crate) usable_mib: u32,
     /// The device minor of the physical GPU.
     pub(crate) minor: Option<u32>,
     pub(crate) numa_node: Option<u32>,
@@ -53,6 +55,14 @@ pub(crate) struct Assignment {
     pub(crate) devices: Option<Vec<Device>>,
     /// The device minors that the job must not open.
     pub(crate) denied_minors: Vec<u32>,
+}
+
+impl Assignment {
+    /// The memory of a job that has these thousandths of its GPU. 0 if it has whole GPUs, or their memory is unknown.
+    pub(crate) fn share_bytes(&self, thousandths: u32) -> u64 {
+        let mib = self.devices.iter().flatten().next().map_or(0, |device| device.usable_mib);
+        (u64::from(mib) << 20) / 1000 * u64::from(thousandths.min(1000))
+    }
 }
 
 impl Inventory {
@@ -139,6 +149,7 @@ fn devices(gpu: &Gpu) -> Vec<Device> {
         id: id.to_owned(),
         model: model.to_owned(),
         memory_gib: memory_gib.unwrap_or(0),
+        usable_mib: memory_gib.unwrap_or(0).saturating_mul(1024).min(gpu.usable_mib().unwrap_or(u32::MAX)),
         minor: gpu.minor,
         numa_node: gpu.numa_node,
     };

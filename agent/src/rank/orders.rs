@@ -10,14 +10,13 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::{Duration, Instant};
 
-const MAX_UNREAD_INPUT_BYTES: u64 = 1 << 20;
-
 impl Rank {
     pub(super) fn start(&self, order: &wire::StartRank) {
         let start = Start {
             master_address: order.master_address.clone(),
             master_port: u16::try_from(order.master_port).unwrap_or(0),
             hosts: order.hosts.clone(),
+            role_variables: order.role_variables.clone().into_iter().collect(),
         };
         let path = self.dir.join("start.json");
         if !path.exists()
@@ -89,7 +88,7 @@ impl Rank {
     /// Whether the program has read enough of its input for more to come.
     pub(super) fn accepts_input(&self, here: u64) -> bool {
         let read = fs::read_to_string(self.dir.join(input::READ)).ok().and_then(|n| n.trim().parse().ok());
-        here.saturating_sub(read.unwrap_or(0)) < MAX_UNREAD_INPUT_BYTES
+        here.saturating_sub(read.unwrap_or(0)) < input::MAX_UNREAD_BYTES
     }
 
     pub(super) fn input_taken(&self) -> wire::InputTaken {

@@ -51,6 +51,10 @@ pub(crate) struct Rank {
     peak_memory_bytes: u64,
     /// The UUIDs or indices of the GPUs whose use is reported for this rank.
     gpus: Vec<String>,
+    /// As in [`Prepare`].
+    pub(super) gpu_share_bytes: u64,
+    /// The GPU memory of its own processes, if it shares a GPU.
+    pub(super) gpu_memory_bytes: Option<u64>,
     cell: Option<RankCgroup>,
     pub(super) batch: bool,
     /// The idempotency key of the last signal.
@@ -91,6 +95,8 @@ impl Rank {
                 let all = positions(p.gpus).zip(p.gpu_ids().unwrap_or_default());
                 all.filter(|(position, _)| own >> position & 1 == 1).map(|(_, id)| id).collect()
             }),
+            gpu_share_bytes: prepare.map_or(0, |p| p.gpu_share_bytes),
+            gpu_memory_bytes: None,
             cell: prepare.and_then(|p| p.cell.clone()),
             batch: prepare.is_some_and(|p| p.batch),
             signal_key: 0,
@@ -127,6 +133,7 @@ impl Rank {
             pid: status.process.map_or(0, |p| u32::try_from(p.pid).unwrap_or(0)),
             detail: status.detail.clone(),
             master_port: status.master_port.into(),
+            ports: status.ports.iter().map(|port| u32::from(*port)).collect(),
             log_end: status.log_end,
             step: self.said.step,
             saved_step: self.said.saved.as_ref().map(|(step, _)| *step),
@@ -253,7 +260,7 @@ impl Rank {
         let used = wire::Used {
             most_memory_bytes: self.peak_memory_bytes,
             gpu_percent: gpu.map(|(percent, _)| percent),
-            gpu_memory_bytes: gpu.map_or(0, |(_, bytes)| bytes),
+            gpu_memory_bytes: self.gpu_memory_bytes.or(gpu.map(|(_, bytes)| bytes)).unwrap_or(0),
             ..used
         };
         let Key { job, epoch, rank } = self.key;
@@ -295,7 +302,7 @@ impl Rank {
     }
 
     /// Its first process and its shim, while it runs.
-    fn processes(&self) -> Option<(sys::Process, sys::Process)> {
+    pub(super) fn processes(&self) -> Option<(sys::Process, sys::Process)> {
         let status = self.status.as_ref().filter(|status| status.state == State::Running)?;
         Some((status.process?, status.shim))
     }

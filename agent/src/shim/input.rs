@@ -6,7 +6,7 @@ use rustix::fs::FallocateFlags;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// Files in the rank's directory: the data, the bytes consumed, the total length, and the terminal
@@ -17,6 +17,8 @@ pub(crate) const END: &str = "input.end";
 pub(crate) const SIZE: &str = "input.size";
 /// The terminal's end-of-file character.
 const END_OF_TEXT: &[u8] = b"\x04";
+/// The agent accepts more input while less than this is stored.
+pub(crate) const MAX_UNREAD_BYTES: u64 = 1 << 20;
 const PIPE_BYTES: usize = 1 << 20;
 
 /// Forwards input to the program.
@@ -26,6 +28,8 @@ pub(crate) struct InputForwarder {
     program: Option<File>,
     terminal: bool,
     data: Option<File>,
+    /// The file [`READ`]. It is overwritten in place, because ext4 writes a file to disk before it replaces another.
+    consumed: File,
     at: u64,
     /// The last write would have blocked.
     full: bool,
@@ -38,11 +42,14 @@ impl InputForwarder {
         // Each round of forwarding has a fixed cost. A terminal has no such size, and a refusal only costs speed.
         let _ = rustix::pipe::fcntl_setpipe_size(&program, PIPE_BYTES);
         let program = Some(program.into());
+        let consumed =
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(READ))?;
         Ok(Self {
             dir: dir.to_owned(),
             program,
             terminal,
             data: None,
+            consumed,
             at: 0,
             full: false,
             size: String::new(),
@@ -54,7 +61,7 @@ impl InputForwarder {
         self.program.as_ref().filter(|_| self.full)
     }
 
-    /// Forwards the available input. Returns true if the agent may send more.
+    /// Forwards the available input. Returns true if the agent may have been waiting for that.
     pub(crate) fn forward(&mut self) -> io::Result<bool> {
         let Some(program) = &mut self.program else { return Ok(false) };
         if self.terminal
@@ -96,14 +103,15 @@ impl InputForwarder {
                 }
             }
         }
-        if self.at > before {
+        let mut was_limited = false;
+        if let Some(data) = self.data.as_ref().filter(|_| self.at > before) {
             // Free the disk space of consumed input. Without hole punching, it is freed with the
             // directory.
-            if let Some(data) = &self.data {
-                let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-                let _ = rustix::fs::fallocate(data, flags, before, self.at - before);
-            }
-            crate::state_file::replace(&self.dir.join(READ), self.at.to_string().as_bytes(), 0o600)?;
+            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            let _ = rustix::fs::fallocate(data, flags, before, self.at - before);
+            self.consumed.write_all_at(format!("{:20}", self.at).as_bytes(), 0)?;
+            // The size is read last. An agent that appends later sees the new count.
+            was_limited = data.metadata()?.len().saturating_sub(before) >= MAX_UNREAD_BYTES;
         }
         if !closed && end.is_some_and(|end| self.at >= end) {
             if self.terminal {
@@ -111,6 +119,6 @@ impl InputForwarder {
             }
             self.program = None;
         }
-        Ok(self.at > before)
+        Ok(was_limited)
     }
 }

@@ -98,6 +98,7 @@ pub(crate) fn environment(prepare: &Prepare, start: &Start, dir: &Path) -> BTree
         ("PYTHONUNBUFFERED", prepare.env.get("PYTHONUNBUFFERED").cloned().unwrap_or_else(|| "1".into())),
     ];
     env.extend(ours.map(|(name, value)| (name.to_owned(), value)));
+    env.extend(start.role_variables.clone());
     if prepare.slurm {
         env.extend(
             super::slurm::variables(prepare, start).into_iter().map(|(name, value)| (name.to_owned(), value)),
@@ -395,6 +396,7 @@ mod tests {
             master_address: "10.0.0.1".into(),
             master_port: 20_001,
             hosts: vec!["a".into(), "b".into()],
+            ..Start::default()
         };
         let env = environment(&prepare, &start, Path::new("/r"));
         for (name, value) in [

@@ -164,6 +164,8 @@ struct Shim {
     /// When their mounts were last checked.
     pins_checked: Instant,
     code_checked: Instant,
+    /// The size of the file of the code's checksums when it was last read.
+    code_digest_bytes: u64,
     /// The rank's container, while it is being built and afterwards.
     building: Option<Pending>,
     namespace: Option<Namespace>,
@@ -250,6 +252,7 @@ impl Shim {
             pinning: None,
             pins_checked: Instant::now(),
             code_checked: Instant::now(),
+            code_digest_bytes: 0,
             building: None,
             namespace: None,
             sessions: Sessions::open(dir),
@@ -277,18 +280,16 @@ impl Shim {
     }
 
     fn run(&mut self) -> io::Result<()> {
+        let mut ports = port::Ports::new(&self.prepare);
         if self.prepare.rank == 0 {
-            let claim = port::claim(self.prepare.job, self.prepare.epoch, self.prepare.batch)?;
-            self.status.master_port = claim.port();
-            self.claims.push(claim);
+            self.status.master_port = ports.reserve(self.prepare.batch)?;
         }
         for name in &self.prepare.ports {
-            let claim = port::claim(self.prepare.job, self.prepare.epoch, false)?;
-            self.prepare
-                .env
-                .insert(format!("{PORT_PREFIX}{}", name.to_uppercase()), claim.port().to_string());
-            self.claims.push(claim);
+            let port = ports.reserve(false)?;
+            self.prepare.env.insert(format!("{PORT_PREFIX}{}", name.to_uppercase()), port.to_string());
+            self.status.ports.push(port);
         }
+        self.claims = ports.claims;
         if let Some((mount_point, image)) = self.prepare.tmp.as_ref().zip(self.prepare.tmp_image.as_ref()) {
             crate::tmp::mount_image(image, mount_point)?;
         }
@@ -345,7 +346,8 @@ impl Shim {
             let reaped = children::reap(self.status.process, |pid, exit| self.callers.note_exit(pid, exit))?;
             exit = reaped.map(|exit| self.callers.reported_exit(exit)).or(exit);
             self.terminate_callers();
-            if let Some(message) = self.check_pins(exit.is_some()).or_else(|| self.check_code()) {
+            let violation = self.check_pins(exit.is_some()).or_else(|| self.check_code());
+            if let Some(message) = violation.or_else(|| self.check_gpu_share()) {
                 self.kill_all();
                 let deadline = self.flush_deadline();
                 self.streams.drain(deadline);
@@ -481,16 +483,24 @@ impl Shim {
         self.code_checked = Instant::now();
         self.collect_code_digests();
         let path = launch::read_status_file(&self.dir, code::EDITED_FILE)?;
-        Some(code::change_message(&self.prepare, path.split_once('\n')?.0))
+        Some(code::change_message(&self.prepare, path.split_once('\0')?.0))
     }
 
-    /// Takes the checksums of the code that rank 0 has used.
+    /// Takes the checksums of the code that rank 0 has used, if there are new ones.
     fn collect_code_digests(&mut self) {
         if self.prepare.rank == 0
+            && let Some(bytes) = self.status_dir.size_of(code::DIGESTS_FILE)
+            && std::mem::replace(&mut self.code_digest_bytes, bytes) != bytes
             && let Some(text) = launch::read_status_file(&self.dir, code::DIGESTS_FILE)
         {
             self.status.code_digests = code::merge_digests(&self.prepare, &text);
         }
+    }
+
+    /// The reason for ending the rank, if the agent has found its job above its share of a GPU.
+    fn check_gpu_share(&self) -> Option<String> {
+        let is_watched = self.prepare.gpu_share_bytes > 0;
+        is_watched.then(|| state_file::read(&self.dir.join(files::VIOLATION)).ok()?)?
     }
 
     fn check_idle(&mut self) {
@@ -614,8 +624,8 @@ impl Shim {
                 // Its process ID may be in use again.
                 _ if self.has_command_exited => {}
                 Some(process) if grace_ms > 0 => {
-                    self.watch_wrappers();
-                    self.termination.begin(process.pid, self.trace_dir());
+                    let scripts = self.watch_wrappers();
+                    self.termination.begin(process.pid, self.trace_dir(), scripts);
                 }
                 _ => self.kill(),
             }

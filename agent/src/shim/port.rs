@@ -8,6 +8,7 @@
 //! kernel allows one holder per network namespace and frees it when the holder dies, however that
 //! happens. Until the rank starts, the shim also keeps the port itself bound.
 
+use crate::files::Prepare;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, socket_with, sockopt};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4, SocketAddrV6};
@@ -44,6 +45,31 @@ impl Claim {
         if let Some(before) = &mut self.before {
             before.release_socket();
         }
+    }
+}
+
+/// The ports of one rank.
+pub(super) struct Ports {
+    job: u64,
+    epoch: u32,
+    earlier: std::vec::IntoIter<u16>,
+    pub(super) claims: Vec<Claim>,
+}
+
+impl Ports {
+    pub(super) fn new(prepare: &Prepare) -> Self {
+        let earlier = prepare.earlier_ports.clone().into_iter();
+        Self { job: prepare.job, epoch: prepare.epoch, earlier, claims: Vec::new() }
+    }
+
+    /// The rank's next port. `two`: the port before it is reserved as well.
+    pub(super) fn reserve(&mut self, two: bool) -> io::Result<u16> {
+        if let Some(port) = self.earlier.next() {
+            // The connections of the earlier attempt may linger. They keep other jobs from claiming the port too.
+            self.claims.extend(try_claim(port));
+            return Ok(port);
+        }
+        Ok(self.claims.push_mut(claim(self.job, self.epoch, two)?).port)
     }
 }
 

@@ -93,3 +93,25 @@ async fn a_rank_prefers_the_memory_of_its_gpus_numa_node_unless_disabled() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_job_that_exceeds_its_share_of_a_gpu_is_stopped() {
+    let cluster = cluster(1, "{}").await;
+    let dir = cluster.dir.path().display();
+    // Half of the mock GPU is 40,779 MiB. Each rank's child has the memory.
+    let half = |ranks_per_node, mib| {
+        let text = format!(
+            "cd {dir}; sleep 1000 & echo \"$!, {mib}\" >> processes; touch ready.$FIREFLY_JOB_ID
+             until [ -e done ]; do sleep 0.05; done"
+        );
+        wire::JobSpec { gpu_share: 500, ranks_per_node, ..job(0, &text) }
+    };
+    let modest = cluster.submit(half(1, 40_000)).await;
+    let is_ready = async || cluster.dir.path().join(format!("ready.{modest}")).exists().then_some(());
+    until("the first job has its memory", is_ready).await;
+    let greedy = cluster.submit(half(2, 20_480)).await;
+    let reason = cluster.wait_state(greedy, wire::JobState::Failed).await.reason;
+    assert!(reason.contains("used 40GiB of GPU memory, and its share of the GPU is 39.8GiB"), "{reason}");
+    std::fs::write(cluster.dir.path().join("done"), "").unwrap();
+    cluster.wait_state(modest, wire::JobState::Succeeded).await;
+}

@@ -60,7 +60,7 @@ impl Snapshot {
     /// Copies the job's working directory, and makes the job run in the copy. A rerun keeps the dependencies of the
     /// snapshot that it has `replaced`.
     pub async fn take(context: &Context, spec: &mut JobSpec, replaced: &str) -> Result<Self> {
-        // A job file need not name a directory.
+        // A rerun may have none, because job files had no default directory before 0.6.0.
         if spec.working_directory.is_empty() {
             spec.working_directory = std::env::current_dir()?.display().to_string();
         }
@@ -80,19 +80,22 @@ impl Snapshot {
         let (path, summary) = (new_path(), summary(tree.files.len(), tree.bytes));
         let mut snapshot = Self { storage, earlier, path, record, summary };
         match snapshot.fill(context, &source, &tree, replaced).await {
-            Ok(links_ignored) => mark_shared_environment(spec, &source, &tree, links_ignored),
+            Ok(links_ignored) => {
+                spec.for_each_role(|role| mark_shared_environment(role, &source, &tree, links_ignored))
+            }
             Err(error) => {
                 snapshot.discard().await;
                 return Err(error.context(failed()));
             }
         }
         spec.snapshot = snapshot.path.display().to_string();
-        spec.env.remove(COMMIT_VARIABLE);
-        if let Some(commit) = commit(&source).await {
-            spec.env.insert(COMMIT_VARIABLE.to_owned(), commit.clone());
-            spec.labels.insert("git_commit".to_owned(), commit);
-        }
-        make_relative(spec, &source, &tree);
+        let commit = commit(&source).await;
+        spec.for_each_role(|role| {
+            role.env.remove(COMMIT_VARIABLE);
+            role.env.extend(commit.clone().map(|commit| (COMMIT_VARIABLE.to_owned(), commit)));
+            role.labels.extend(commit.clone().map(|commit| ("git_commit".to_owned(), commit)));
+            make_relative(role, &source, &tree);
+        });
         Ok(snapshot)
     }
 

@@ -17,6 +17,10 @@ pub const SECRET_NAMES: &str = "FIREFLY_SECRET_ENV";
 pub const UNSET_VARIABLES: &str = "FIREFLY_UNSET";
 /// The start of the variables that hold a job's named ports.
 pub const PORT_PREFIX: &str = "FIREFLY_PORT_";
+/// The rank's role. It also starts the variables that describe each role.
+pub const ROLE: &str = "FIREFLY_ROLE";
+/// The names of all roles, starting with the main one.
+pub const ROLES: &str = "FIREFLY_ROLES";
 /// The start of the variables that hold the path of each pinned directory, by its number.
 pub const PIN_PREFIX: &str = "FIREFLY_PIN_";
 /// The variable that holds the paths of a job's code snapshot and of its original, separated by a colon.

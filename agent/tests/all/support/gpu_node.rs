@@ -15,6 +15,7 @@ case "$1" in
     --query-gpu=uuid,gpu_recovery_action)
         cat actions 2> /dev/null || { echo 'Field "gpu_recovery_action" is not a valid field to query.'; exit 2; } ;;
     --query-gpu=index,uuid,*) cat rows ;;
+    --query-compute-apps=pid,used_memory) cat processes 2> /dev/null || true ;;
     *) exit 2 ;;
 esac
 "#;
