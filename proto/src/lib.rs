@@ -35,6 +35,19 @@ pub mod storage {
 pub mod scheduler {
     tonic::include_proto!("firefly.scheduler.v1");
 
+    impl JobSpec {
+        /// Its GPUs on each node, or its fraction of one.
+        pub fn gpus(&self) -> f64 {
+            f64::from(self.gpus_per_node) + f64::from(self.gpu_share) / 1_000.0
+        }
+
+        /// Changes this specification, and those of its other roles.
+        pub fn for_each_role(&mut self, mut change: impl FnMut(&mut Self)) {
+            change(self);
+            self.roles.iter_mut().for_each(change);
+        }
+    }
+
     impl JobState {
         /// The state's name in messages, tables and JSON.
         pub fn name(self) -> &'static str {

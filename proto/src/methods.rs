@@ -109,8 +109,9 @@ pub static MANAGER: [&str; 11] = [
 ];
 
 /// What schedulers answer by gRPC.
-pub static SCHEDULER: [&str; 44] = [
+pub static SCHEDULER: [&str; 45] = [
     "Submit",
+    "SubmitJob",
     "CheckJob",
     "RequeueJob",
     "UpdateJob",

@@ -107,7 +107,7 @@ impl Checker {
     fn check_toml(&mut self, text: &str) -> anyhow::Result<()> {
         self.configurations += 1;
         let example: Table = text.parse()?;
-        let is_job = example.contains_key("command");
+        let is_job = example.contains_key("command") || example.contains_key("main");
         let migrated: Table = if is_job { migrate::job_file(text)?.0 } else { migrate::configuration(text)? };
         anyhow::ensure!(migrated == example, "it has a former key");
         if is_job {

@@ -19,7 +19,9 @@ use super::run;
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Authenticated, Context, Global, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use firefly_proto::scheduler::{GetJobRequest, Job, LogsRequest, PolicyRequest, UpdateJobRequest, WhyReply};
+use firefly_proto::scheduler::{
+    GetJobRequest, Job, JobSpec, LogsRequest, PolicyRequest, UpdateJobRequest, WhyReply,
+};
 use firefly_types::{JobId, NodeId, Span};
 use scheduler_client::{Nodes, Printer, SpecArgs, label, state_word, to_json, why};
 pub use show::duration;
@@ -316,8 +318,11 @@ pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
         JobCommand::Acct { args } => acct::print(&mut scheduler, args, global.json).await,
         JobCommand::Losses { args } => losses::print(&mut scheduler, args, global.json).await,
         JobCommand::Rerun { job, mut spec, command } => {
-            let original = scheduler_server::once_more(get(&mut scheduler, &job).await?);
-            let mut original = original.context("the scheduler did not return the job's specification")?;
+            let roles = with_roles(get(&mut scheduler, &job).await?, &mut scheduler).await?;
+            let mut roles = roles.into_iter().filter_map(scheduler_server::once_more);
+            let mut original =
+                roles.next().context("the scheduler did not return the job's specification")?;
+            original.roles = roles.map(|role| spec.over(role)).collect::<Result<_>>()?;
             if !command.is_empty() {
                 original.command = command;
             }
@@ -333,7 +338,10 @@ pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
         JobCommand::Policy { reload, .. } => policy(&mut scheduler, reload, global.json).await,
         JobCommand::Describe { job } => {
             let job = get(&mut scheduler, &job).await?;
-            let file = file::JobFile::from(job.spec.clone().unwrap_or_default());
+            let mut roles =
+                with_roles(job.clone(), &mut scheduler).await?.into_iter().filter_map(|role| role.spec);
+            let main = roles.next().unwrap_or_default();
+            let file = file::JobFile::from(JobSpec { roles: roles.collect(), ..main });
             if global.json {
                 println!("{}", serde_json::to_string_pretty(&file)?);
             } else {
@@ -398,6 +406,15 @@ async fn get(scheduler: &mut SchedulerClient<Authenticated>, job: &str) -> Resul
     Ok(reply.map_err(|s| sentence(&s))?.into_inner())
 }
 
+/// All roles of a job, starting with the main one. A job without roles is the only one.
+async fn with_roles(job: Job, scheduler: &mut SchedulerClient<Authenticated>) -> Result<Vec<Job>> {
+    let mut roles = Vec::new();
+    for role in &job.roles {
+        roles.push(get(scheduler, &JobId(role.job_id).to_string()).await?);
+    }
+    Ok(if roles.is_empty() { vec![job] } else { roles })
+}
+
 async fn logs(
     context: &Context,
     scheduler: &mut SchedulerClient<Authenticated>,
@@ -407,13 +424,15 @@ async fn logs(
     let job = get(scheduler, &request.job).await?;
     let id = label(&job);
     // By id from here on: a newer job of the name must not take its place.
-    request.job.clone_from(&id);
     let spec = job.spec.unwrap_or_default();
+    let is_one_role = !spec.role.is_empty() && (request.job.contains('+') || request.rank.is_some());
+    request.job = if is_one_role { format!("{id}+{}", spec.role) } else { id.clone() };
     let ranks = Nodes::of(&spec).max().saturating_mul(spec.ranks_per_node);
+    let has_roles = !is_one_role && job.roles.first().is_some_and(|main| main.job_id == job.job_id);
     if request.rank.is_some_and(|r| r >= ranks) {
         bail!("invalid --rank: {id} has ranks 0 to {}", ranks.saturating_sub(1));
     }
-    let printer = Printer::new(json, ranks > 1 && !spec.batch && request.rank.is_none());
+    let printer = Printer::new(json, (ranks > 1 || has_roles) && !spec.batch && request.rank.is_none());
     tokio::select! {
         result = scheduler_client::follow(context, request, &printer) => result,
         // Following is all that ends.

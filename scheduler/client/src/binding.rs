@@ -3,7 +3,7 @@
 //! Each module here is one kind of binding. Its `store` sets the field from the option. Its `export` returns the
 //! option's value for a job file, or `None` if the file needs no such key.
 
-use crate::{Array, Nodes, Predecessor};
+use crate::{Array, Gpus, Nodes, Predecessor};
 use firefly_proto::scheduler::{JobSpec, Pin};
 use firefly_types::{ByteSize, Span, job_array};
 use scheduler_core::{Constraint, Hardware};
@@ -213,6 +213,24 @@ pub(crate) mod node_count {
     pub(crate) fn export(spec: &JobSpec) -> Option<Value> {
         let nodes = Nodes::of(spec);
         Some(if nodes.is_range() { nodes.to_string().into() } else { nodes.min().into() })
+    }
+}
+
+pub(crate) mod gpus {
+    use super::*;
+
+    pub(crate) fn store(option: &Option<Gpus>, spec: &mut JobSpec) {
+        let Gpus { whole, share } = option.unwrap_or_default();
+        (spec.gpus_per_node, spec.gpu_share) = (whole, share);
+        // Only the count 0 needs to be told apart from none.
+        spec.is_shared = *option == Some(Gpus::default());
+    }
+
+    pub(crate) fn export(spec: &JobSpec) -> Option<Value> {
+        match spec.gpu_share {
+            0 => (spec.gpus_per_node > 0 || spec.is_shared).then(|| spec.gpus_per_node.into()),
+            _ => Some(spec.gpus().into()),
+        }
     }
 }
 

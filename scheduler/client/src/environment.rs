@@ -59,6 +59,7 @@ pub fn is_own(name: &str) -> bool {
         || scheduler_core::RESERVED.contains(&name)
         || scheduler_job::network_defaults::is_default(name)
         || name.starts_with(variables::PORT_PREFIX)
+        || name.starts_with(variables::ROLE)
         || name.starts_with(variables::PIN_PREFIX)
         || name == firefly_proto::scheduler::Pin::VARIABLE
         || name.starts_with("SLURM_")

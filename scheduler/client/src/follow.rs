@@ -61,8 +61,8 @@ pub(crate) async fn follow_into(context: &Context, request: LogsRequest, mut sin
     }
 }
 
-/// The number of lines printed so far, by array index.
-type Seen = HashMap<Option<u32>, u64>;
+/// The number of lines printed so far, by array index and role.
+type Seen = HashMap<(Option<u32>, String), u64>;
 
 /// Reads one log stream. The error's flag says whether to retry.
 async fn follow_once(
@@ -84,11 +84,12 @@ async fn follow_once(
         match stream.message().await {
             Ok(Some(chunk)) => {
                 // A new stream repeats the log from its start.
-                if let Some(skip) = skip.get_mut(&chunk.array_index).filter(|skip| **skip > 0) {
+                let source = (chunk.array_index, chunk.role.clone());
+                if let Some(skip) = skip.get_mut(&source).filter(|skip| **skip > 0) {
                     *skip -= 1;
                     continue;
                 }
-                *seen.entry(chunk.array_index).or_default() += 1;
+                *seen.entry(source).or_default() += 1;
                 sink.accept(chunk).await.map_err(|e| (e, false))?;
             }
             Ok(None) if request.follow => {
@@ -179,6 +180,7 @@ impl Printer {
         if self.json {
             let line = serde_json::json!({
                 "number": chunk.array_index,
+                "role": Some(&chunk.role).filter(|role| !role.is_empty()),
                 "epoch": chunk.epoch,
                 "rank": (!chunk.is_system).then_some(chunk.rank),
                 "unix_ms": chunk.unix_ms,
@@ -209,6 +211,9 @@ impl Printer {
         // The job's index in its array.
         if let Some(number) = chunk.array_index {
             text.extend_from_slice(format!("[{number}] ").as_bytes());
+        }
+        if !chunk.role.is_empty() {
+            text.extend_from_slice(format!("[{}] ", chunk.role).as_bytes());
         }
         if chunk.is_system {
             let (on, off) = if self.colour { ("\x1b[2m", "\x1b[0m") } else { ("", "") };

@@ -1,5 +1,7 @@
 //! The scheduler's client library: job specifications, submission, log streaming and job status.
 
+// For the one large `json!` object that describes a job.
+#![recursion_limit = "256"]
 // The standard macros panic on a closed pipe.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
@@ -42,4 +44,4 @@ pub use status::{incident_json, is_final, label, ran, state_name, state_word, to
 pub use submit::{
     FollowOptions, attached, check, exit_code, follow_to_end, resubmit, submit, submit_and_follow,
 };
-pub use values::{Array, Predecessor};
+pub use values::{Array, Gpus, Predecessor};

@@ -4,7 +4,7 @@ use crate::binding::{NORMAL, job_options};
 use crate::credentials::is_credential;
 use crate::environment::inherit_environment;
 use crate::given::Given;
-use crate::{Array, Nodes, Predecessor};
+use crate::{Array, Gpus, Nodes, Predecessor};
 use anyhow::{Context as _, Result};
 use firefly_context::{Usage, caller};
 use firefly_proto::scheduler::{Container, JobSpec};
@@ -33,7 +33,7 @@ pub struct SpecArgs {
 
     /// Number of nodes, allocated all at once [default: 1]
     ///
-    /// A multi-node job gets whole nodes. A single-node job shares its node unless --exclusive is given.
+    /// A job shares its nodes unless --exclusive is given. Without --gpus, a multi-node job gets whole GPU nodes.
     ///
     /// A range such as 2:8 makes the job elastic: it waits for 2 nodes and starts on up to 8. It may resume on more or
     /// fewer after a failure or suspension. It grows while running only if it is --suspendable.
@@ -55,19 +55,16 @@ pub struct SpecArgs {
     #[arg(long)]
     pub name: Option<String> => optional(name),
 
-    /// Node group to run on, as listed by `ff node ls` [default: nodes without a group]
+    /// Node group to run on, as listed by `ff node ls`; with commas, the first that has room [default: nodes without a group]
     #[arg(short = 'g', long, value_name = "GROUP", help_heading = "Resources")]
     pub group: Option<String> => optional(group),
 
     /// GPUs on each node; the job sees only its own [default: 1 with --gpu-type or --gpu-memory, otherwise 0]
-    #[arg(
-        long,
-        default_value_t = 0,
-        hide_default_value = true,
-        value_name = "N",
-        help_heading = "Resources"
-    )]
-    pub gpus: u32 => plain(gpus_per_node),
+    ///
+    /// A fraction such as 0.25 shares one GPU with other such jobs. The job is stopped if it uses more than that fraction
+    /// of the GPU's memory.
+    #[arg(long, value_name = "N", help_heading = "Resources")]
+    pub gpus: Option<Gpus> => gpus(),
 
     /// Run only on nodes with one of these GPU models or MIG profiles, such as a100,h100 or 1g.10gb
     #[arg(long, value_name = "TYPES", help_heading = "Resources")]
@@ -118,7 +115,7 @@ pub struct SpecArgs {
     )]
     pub tmp: ByteSize => bytes(tmp_per_node_bytes),
 
-    /// Allocate a whole node, even for a single-node job
+    /// Allocate whole nodes
     #[arg(long, help_heading = "Resources")]
     pub exclusive: bool => plain(exclusive),
 
@@ -468,7 +465,7 @@ fn absolute(directory: &str) -> Result<String> {
 /// Gives a job its default name and GPU, and makes its paths absolute.
 fn complete(spec: &mut JobSpec) -> Result<()> {
     let hardware = scheduler_core::Hardware::from(spec.hardware.clone());
-    if !hardware.gpu_types.is_empty() || hardware.gpu_memory_bytes > 0 {
+    if spec.gpu_share == 0 && (!hardware.gpu_types.is_empty() || hardware.gpu_memory_bytes > 0) {
         spec.gpus_per_node = spec.gpus_per_node.max(1);
     }
     for path in [&spec.working_directory, &spec.output, &spec.error] {
@@ -619,6 +616,14 @@ mod tests {
     fn a_job_that_describes_its_gpus_gets_one() {
         let lines = ["--gpu-type h100", "--gpu-memory 1GiB", "--gpu-type h100 --gpus 2", "--constraint h100"];
         assert_eq!(lines.map(|line| spec(line).unwrap().gpus_per_node), [1, 1, 2, 0]);
+    }
+
+    #[test]
+    fn gpus_are_a_count_or_a_fraction_of_one() {
+        let gpus = |text: &str| spec(text).map(|s| (s.gpus_per_node, s.gpu_share, s.is_shared)).ok();
+        let given = ["", "--gpus 0", "--gpus 2.0", "--gpus .25 --gpu-type l4"].map(gpus);
+        assert_eq!(given, [(0, 0, false), (0, 0, true), (2, 0, false), (0, 250, false)].map(Some));
+        assert_eq!(["1.5", "0.0001", "nan", "-1", "1e99"].map(|n| gpus(&format!("--gpus={n}"))), [None; 5]);
     }
 
     #[test]

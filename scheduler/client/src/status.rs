@@ -77,6 +77,7 @@ pub fn to_json(job: &Job) -> serde_json::Value {
         "priority": job.priority,
         "group": spec.group,
         "gpus_per_node": spec.gpus_per_node,
+        "gpu_share": (spec.gpu_share > 0).then(|| spec.gpus()),
         "cores_per_node": spec.cores_per_node,
         "memory_per_node_bytes": spec.memory_per_node_bytes,
         "tmp_per_node_bytes": spec.tmp_per_node_bytes,
@@ -95,6 +96,10 @@ pub fn to_json(job: &Job) -> serde_json::Value {
         "ended_unix_ms": job.ended_unix_ms,
         "attempts": job.attempts.iter().map(attempt).collect::<Vec<_>>(),
         "array": array_json(job),
+        "role": Some(&spec.role).filter(|role| !role.is_empty()),
+        "roles": Vec::from_iter(job.roles.iter().map(|role| serde_json::json!({
+            "name": role.name, "job": JobId(role.job_id).to_string(), "state": state_name(role.state()),
+        }))),
         "image": spec.container.as_ref().map(|container| &container.image),
         "image_digest": spec.container.as_ref().map(|container| &container.digest),
         "snapshot": Some(&spec.snapshot).filter(|path| !path.is_empty()).map(|path| format!("/{path}")),

@@ -200,6 +200,11 @@ async fn explain_wait(context: &Context, id: JobId, pty: bool) {
 }
 
 fn request(context: &Context, mut spec: JobSpec) -> SubmitRequest {
+    spec.for_each_role(|role| complete(context, role));
+    SubmitRequest { spec: Some(spec), idempotency_key: format!("{:032x}", rand::random::<u128>()) }
+}
+
+fn complete(context: &Context, spec: &mut JobSpec) {
     // Jobs that this job submits go to the same cluster.
     if !context.has_token {
         spec.env.entry(STATE_VARIABLE.to_owned()).or_insert(context.state.display().to_string());
@@ -217,7 +222,6 @@ fn request(context: &Context, mut spec: JobSpec) -> SubmitRequest {
             spec.secret_env.push(name.clone());
         }
     }
-    SubmitRequest { spec: Some(spec), idempotency_key: format!("{:032x}", rand::random::<u128>()) }
 }
 
 /// Prints a reply's warnings, and returns its job.
@@ -256,11 +260,13 @@ pub async fn check(context: &Context, mut spec: JobSpec) -> Result<SubmitReply> 
 
 /// Pins the job's image, so that every attempt uses the same one.
 async fn resolve_image(context: &Context, spec: &mut JobSpec) -> Result<()> {
-    match &mut spec.container {
+    for container in
+        spec.container.iter_mut().chain(spec.roles.iter_mut().flat_map(|role| &mut role.container))
+    {
         // Boxed, so that the futures of all submitting commands do not contain a file system client.
-        Some(container) => Box::pin(scheduler_files::resolve(context, container)).await,
-        None => Ok(()),
+        Box::pin(scheduler_files::resolve(context, container)).await?;
     }
+    Ok(())
 }
 
 /// Submits a job, after taking its code snapshot if it asks for one.
@@ -300,12 +306,22 @@ async fn submit_as(context: &Context, mut spec: JobSpec, earlier: Option<&str>) 
 /// Retries during a scheduler outage use one idempotency key, so only one job is created.
 async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
     let mut scheduler = context.scheduler().await?;
+    let has_new_fields = !spec.role.is_empty() || spec.gpu_share > 0;
     let request = request(context, spec);
     let started = Instant::now();
     let mut tries = 0;
     loop {
-        match scheduler.submit(request.clone()).await {
+        let reply = match has_new_fields {
+            true => scheduler.submit_job(request.clone()).await,
+            false => scheduler.submit(request.clone()).await,
+        };
+        match reply {
             Ok(reply) => return Ok(accepted(reply.get_ref())),
+            Err(status) if status.code() == tonic::Code::Unimplemented => {
+                bail!(
+                    "cannot submit a job with roles or a share of a GPU: the scheduler is too old; upgrade it"
+                )
+            }
             Err(status) => {
                 let kind = firefly_proto::status::from_status(&status).kind;
                 tries += 1;
@@ -324,10 +340,10 @@ async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
 mod tests {
     const CONTRACT: &str = include_str!("../../../proto/proto/firefly/scheduler.proto");
 
-    /// The messages of a submission, each with the highest field number that a scheduler of 0.5.0 knows.
+    /// The messages of a submission, each with the highest field number that `send` has been checked for.
     const KNOWN_FIELDS: [(&str, u32); 6] = [
         ("SubmitRequest", 2),
-        ("JobSpec", 67),
+        ("JobSpec", 71),
         ("Container", 9),
         ("Pin", 4),
         ("Dependency", 7),

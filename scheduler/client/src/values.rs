@@ -1,8 +1,8 @@
-//! The values of `--after` and `--array`.
+//! The values of `--after`, `--array` and `--gpus`.
 
 use firefly_proto::scheduler::{Dependency, JobSpec};
 use firefly_types::{JobId, Span};
-use scheduler_core::Numbers;
+use scheduler_core::{Numbers, WHOLE_GPU};
 use std::str::FromStr;
 
 /// A job that must end first.
@@ -90,5 +90,28 @@ impl FromStr for Array {
         let numbers = jobs.contains(['-', ',']).then_some(numbers).ok_or_else(wrong)?;
         let jobs = u32::try_from(numbers.iter().count()).unwrap_or(u32::MAX);
         Ok(Self { jobs, numbers: numbers.to_string(), parallel })
+    }
+}
+
+/// A number of whole GPUs, or thousandths of one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Gpus {
+    pub whole: u32,
+    pub share: u32,
+}
+
+impl FromStr for Gpus {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let number = text.parse::<f64>().ok().filter(|number| (0.0..1e6).contains(number));
+        // Rounding down lets three thirds share a GPU. The addend makes up for binary fractions.
+        match number.map(|number| (number, (number * f64::from(WHOLE_GPU) + 1e-6) as u32)) {
+            Some((number, thousandths)) if number.fract() == 0.0 => {
+                Ok(Self { whole: thousandths / WHOLE_GPU, share: 0 })
+            }
+            Some((_, share @ 1..WHOLE_GPU)) => Ok(Self { whole: 0, share }),
+            _ => Err("use a whole number, or a fraction of one GPU such as 0.25".into()),
+        }
     }
 }

@@ -147,7 +147,7 @@ impl Site {
                 Order::Stop { .. } => ("rank stopped", exit(143)),
                 Order::Forget { .. } => continue,
             };
-            let report = RankReport { key, state, pid: 1, master_port: 20_000 };
+            let report = RankReport { key, state, pid: 1, master_port: 20_000, ports: Vec::new() };
             self.replies.push_back((what, Event::Rank { node, report, more: false }));
         }
     }
@@ -219,7 +219,7 @@ impl Site {
             );
             for slot in ranks {
                 let key = RankKey { job, epoch, rank: slot.rank };
-                let report = RankReport { key, state: exit(0), pid: 1, master_port: 0 };
+                let report = RankReport { key, state: exit(0), pid: 1, master_port: 0, ports: Vec::new() };
                 self.step("rank ended", Event::Rank { node: slot.node, report, more: false });
             }
             self.serve();
@@ -297,7 +297,13 @@ impl Site {
             let Some(attempt) = job.attempt() else { continue };
             for slot in attempt.ranks.iter().filter(|r| r.node == node && r.state.is_live()) {
                 let key = RankKey { job: job.id, epoch: attempt.epoch, rank: slot.rank };
-                ranks.push(RankReport { key, state: Reported::Running, pid: 1, master_port: 0 });
+                ranks.push(RankReport {
+                    key,
+                    state: Reported::Running,
+                    pid: 1,
+                    master_port: 0,
+                    ports: Vec::new(),
+                });
             }
         }
         ranks

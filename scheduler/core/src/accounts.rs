@@ -29,10 +29,9 @@ impl Job {
     /// What it has held on each day, up to now.
     pub fn held_by(&self, now_unix_ms: u64) -> Days {
         let mut days = self.days.clone();
-        let whole = self.spec.whole();
         if let Some(attempt) = self.attempt() {
             for seat in attempt.seats_held() {
-                let used = |ms| Usage::of(&seat.amount, whole, ms);
+                let used = |ms| seat.usage(&self.spec, ms);
                 days.charge(attempt.started_unix_ms, now_unix_ms, used);
             }
         }

@@ -29,7 +29,8 @@ impl Core {
     pub fn admit_submission(&self, spec: &JobSpec) -> Result<(), Refusal> {
         spec.validate()?;
         let jobs = spec.numbers()?.map_or(1, |numbers| numbers.iter().count() as u64);
-        let total = self.unfinished(&spec.user) + Footprint::of_submission(spec, jobs);
+        let own = self.unfinished(&spec.user) + Footprint::of_submission(spec, jobs);
+        let total = spec.roles.iter().fold(own, |sum, role| sum + Footprint::of_submission(role, 1));
         let limit = self.policy.max_jobs_per_user;
         if total.jobs > limit {
             return Err(Refusal::OverLimit(format!(

@@ -246,17 +246,12 @@ impl Baseline {
         let in_time = |starts| limit_ms > 0 && now.after(Duration::from_millis(limit_ms)) <= starts;
         let head = self.head.as_ref().filter(|h| !h.starts.is_some_and(in_time));
         let open = |i: &usize| head.is_none_or(|h| !h.nodes.contains(i));
-        if !whole {
-            let mut shared = self.shared.range((milli, 0)..).map(|(_, i)| *i).filter(open);
-            if let Some(i) = shared.next() {
-                return Some(vec![i]);
-            }
-        }
-        if self.idle.len() < nodes as usize {
+        if self.idle.len() + if whole { 0 } else { self.shared.len() } < nodes as usize {
             return None;
         }
-        let found: Vec<usize> =
-            self.idle.range((milli, 0)..).map(|(_, i)| *i).filter(open).take(nodes as usize).collect();
+        let hosts =
+            self.shared.range((milli, 0)..).take_while(|_| !whole).chain(self.idle.range((milli, 0)..));
+        let found: Vec<usize> = hosts.map(|(_, i)| *i).filter(open).take(nodes as usize).collect();
         (found.len() == nodes as usize).then_some(found)
     }
 

@@ -5,6 +5,7 @@
 
 use crate::amount::Amount;
 use crate::node::{Node, Place};
+use crate::spec::JobSpec;
 use firefly_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -103,6 +104,15 @@ struct Shelf {
     by_free: BTreeMap<Amount, BTreeSet<NodeId>>,
 }
 
+impl Shelf {
+    /// The nodes that have so much left, those with the least first.
+    fn with_room<'a>(&'a self, each: &'a Amount) -> impl Iterator<Item = (&'a Amount, &'a BTreeSet<NodeId>)> {
+        // Ordered by accelerators, then slots: nothing before `from` can have room.
+        let from = Amount { gpus: each.gpus, slots: each.slots, ..ANYTHING };
+        self.by_free.range(from..).filter(|(free, _)| each.fits(free))
+    }
+}
+
 /// Nodes of one kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Pool {
@@ -129,7 +139,7 @@ pub(crate) struct Capacity {
 }
 
 /// Every node has so much.
-const ANYTHING: Amount = Amount { gpus: 0, slots: 0, cores: 0, memory_bytes: 0, tmp_bytes: 0 };
+const ANYTHING: Amount = Amount { gpus: 0, slots: 0, cores: 0, memory_bytes: 0, tmp_bytes: 0, gpu_share: 0 };
 
 /// Between the numbers of places that come in order: room for 40 others that each come right before the last.
 const APART: u64 = 1 << 40;
@@ -289,11 +299,42 @@ impl Capacity {
         self.pools(group, &ANYTHING).map(|pool| (&pool.kind.full, pool.in_service.values().sum()))
     }
 
-    /// Nodes that have so much left, for whomever they are kept.
-    pub(crate) fn with_room(&self, group: &str, each: &Amount) -> usize {
-        let all = Kept::Claimed;
-        let left = self.shelves(group, each, all).flat_map(|shelf| &shelf.by_free);
-        left.filter(|(free, _)| each.fits(free)).map(|(_, nodes)| nodes.len()).sum()
+    /// The number of nodes that could take a seat now: a whole one if `whole`.
+    pub(crate) fn available(&self, group: &str, each: &Amount, whole: bool, reach: Kept) -> usize {
+        match whole {
+            true => self.idle(group, each, reach),
+            false => self
+                .shelves(group, each, reach)
+                .flat_map(|s| s.with_room(each))
+                .map(|(_, nodes)| nodes.len())
+                .sum(),
+        }
+    }
+
+    /// The same nodes by place, without those to avoid. Those with the least left come first.
+    pub(crate) fn places<'a>(
+        &'a self,
+        spec: &'a JobSpec,
+        each: &'a Amount,
+        reach: Kept,
+        avoid: &BTreeSet<NodeId>,
+    ) -> Idle<'a> {
+        let mut places = self.idle_places(&spec.group, each, reach, avoid);
+        if spec.whole() {
+            return places;
+        }
+        let is_used = |pool: &'a Pool| {
+            let shelves = pool.shelves.iter().take(1 + reach as usize);
+            shelves.flat_map(|shelf| shelf.with_room(each)).filter(|(free, _)| **free != pool.kind.full)
+        };
+        let mut used = Vec::from_iter(self.pools(&spec.group, each).flat_map(is_used));
+        used.sort_by_key(|(free, _)| *free);
+        for node in used.into_iter().flat_map(|(_, nodes)| nodes).rev().filter(|node| !avoid.contains(node)) {
+            if let Some(standing) = self.standing(*node) {
+                places.entry(&standing.site).or_default().insert(0, *node);
+            }
+        }
+        places
     }
 
     /// Idle nodes that are large enough.
@@ -330,10 +371,8 @@ impl Capacity {
     ) -> Option<NodeId> {
         let mut best: Option<(Amount, NodeId)> = None;
         for shelf in self.shelves(group, each, reach) {
-            // Ordered by accelerators, then slots: nothing before `from` can have room.
-            let from = Amount { cores: 0, memory_bytes: 0, tmp_bytes: 0, ..*each };
-            let fitting = shelf.by_free.range(from..).filter(|(free, _)| each.fits(free));
-            let found = fitting
+            let found = shelf
+                .with_room(each)
                 .flat_map(|(free, nodes)| nodes.iter().map(|n| (*free, *n)))
                 .find(|(_, n)| !avoid.contains(n));
             best = match (best, found) {

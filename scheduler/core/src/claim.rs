@@ -131,8 +131,7 @@ impl Core {
         for id in ids {
             let (Some(job), Some(claim)) = (self.jobs.get(&id), self.claims.get(&id)) else { continue };
             let nodes = || claim.nodes.iter().filter_map(|n| self.nodes.get(n));
-            let whole = job.spec.whole();
-            let free = |n: &Node| job.spec.request().fits(&n.free()) && (n.idle() || !whole);
+            let free = |n: &Node| n.has_room(&job.spec.request(), job.spec.whole());
             let serves = |n: &Node| n.in_service() && n.record.info.group == group;
             // Once the head has only to wait for those who leave already, its nodes are its own.
             let taken = starts && nodes().any(|n| n.held_for.is_some());

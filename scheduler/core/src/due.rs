@@ -30,8 +30,8 @@ const CLOCK_TOLERANCE_MS: u64 = 1_000;
 fn dominant_share(each: &Amount, all: &Amount, nodes: u64) -> u64 {
     let part = |one: u64, all: u64| one.saturating_mul(1_000 * nodes).checked_div(all).unwrap_or(0);
     let gpus = part(each.gpus.into(), all.gpus.into());
-    if each.gpus > 0 {
-        return gpus.max(1);
+    if each.gpus + each.gpu_share > 0 {
+        return gpus.max(part(each.partial_gpu().into(), all.gpus.into()) / 1_000).max(1);
     }
     part(each.slots.into(), all.slots.into())
         .max(part(each.cores.into(), all.cores.into()))
@@ -56,6 +56,7 @@ impl Core {
                 cores: amount.cores.saturating_mul(times),
                 memory_bytes: amount.memory_bytes.saturating_mul(times.into()),
                 tmp_bytes: amount.tmp_bytes.saturating_mul(times.into()),
+                gpu_share: amount.gpu_share,
             });
             nodes += u64::from(times);
         }

@@ -112,7 +112,7 @@ impl Core {
             };
             let each = match other.spec.whole() {
                 true => 1_000 * u64::from(other.spec.nodes),
-                false => other.spec.request().milli_of(&node),
+                false => other.spec.request().milli_of(&node) * u64::from(other.spec.nodes),
             };
             milli = milli.saturating_add(each.saturating_mul(jobs as u64));
             sharers += if other.spec.is_elastic() { jobs } else { 0 };
@@ -189,9 +189,11 @@ impl Core {
         let Some(attempt) = job.attempt() else { return 0 };
         let (group, each) = (job.spec.group.as_str(), job.spec.request());
         let reach = Kept::Open;
-        let mut places = self.capacity.idle_places(group, &each, reach, avoid);
         let own: Vec<NodeId> =
             attempt.seats_held().map(|seat| seat.node).filter(|n| !avoid.contains(n)).collect();
+        // A node that it shares may have room for a second seat, but gives it only one.
+        let mut places =
+            self.capacity.places(&job.spec, &each, reach, &avoid.iter().chain(&own).copied().collect());
         let all: Vec<NodeId> = own.iter().chain(places.values().flatten()).copied().collect();
         for node in own {
             if let Some(standing) = self.capacity.standing(node) {
@@ -248,5 +250,8 @@ pub(crate) fn may_grow(job: &Job) -> bool {
     // If one node has been released, the attempt is about to end.
     let whole = |a: &Attempt| a.tally.seats > 0 && a.tally.seats as usize == a.seats.len();
     let fewer = |a: &Attempt| whole(a) && a.seats.len() < job.spec.largest() as usize;
-    job.spec.suspendable && job.spec.is_elastic() && job.attempt().is_some_and(fewer)
+    job.spec.suspendable
+        && job.spec.is_elastic()
+        && job.spec.role.is_none()
+        && job.attempt().is_some_and(fewer)
 }

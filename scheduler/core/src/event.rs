@@ -24,6 +24,9 @@ pub struct RankReport {
     pub pid: u32,
     /// The port that rank 0 keeps for the job's rendezvous; 0 from other ranks.
     pub master_port: u16,
+    /// The numbers of its named ports.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<u16>,
 }
 
 /// States in which a node can report a rank.

@@ -248,7 +248,8 @@ impl Core {
         let Some(job) = self.jobs.get(&id).filter(|j| j.epoch() == epoch) else { return };
         let running = job.attempt().is_some_and(|a| matches!(a.stage, Stage::Running | Stage::Suspending));
         let limit = job.spec.time_limit_ms;
-        if running && limit > 0 && job.ran(now.mono) >= job.time_limit_ms() {
+        // The main role's limit ends all roles.
+        if running && limit > 0 && !job.spec.is_side_role() && job.ran(now.mono) >= job.time_limit_ms() {
             let reason = format!("it reached its time limit of {}", duration(limit));
             self.begin_end(id, EndCause::TimeLimit, reason, now, out);
         }
@@ -258,10 +259,10 @@ impl Core {
         let Some(job) = self.jobs.get(&id).filter(|j| j.epoch() == epoch && !j.state.is_final()) else {
             return;
         };
-        let ran = job.ran(now.mono);
+        let (ran, roles) = (job.ran(now.mono), job.role_ids());
         let rule =
             self.policy.demotions.iter().find(|r| r.from == job.priority && ran >= r.after_ms).copied();
-        if let Some(rule) = rule {
+        if let Some(rule) = rule.filter(|_| !job.spec.is_side_role()) {
             reached!(self, "demotions");
             let text = format!(
                 "its priority was lowered to {} after {} of running",
@@ -269,7 +270,7 @@ impl Core {
                 duration(ran / 1_000 * 1_000)
             );
             out.notes.push((id, epoch, text));
-            self.change_order(id, now, out, |j| j.priority = rule.to);
+            roles.for_each(|role| self.change_order(role, now, out, |j| j.priority = rule.to));
             self.watch_attempt(id, now);
         }
     }
@@ -360,7 +361,7 @@ impl Core {
     /// Nodes that a job must not get: maintenance comes, it has named others, or they cannot run its image.
     pub(crate) fn barred_nodes(&self, job: &Job, now: Now) -> BTreeSet<NodeId> {
         let mut barred = self.closing_nodes(job, now);
-        if job.spec.names_nodes() || job.spec.container.is_some() {
+        if job.spec.names_nodes() || job.spec.container.is_some() || job.spec.needs_current_agent() {
             barred.extend(self.nodes.values().filter(|n| !job.spec.wants(n)).map(|n| n.record.id));
         }
         barred

@@ -67,7 +67,7 @@ impl Core {
         let amounts = nodes
             .filter_map(|n| self.nodes.get(n))
             .map(|n| if whole { n.record.info.amount() } else { job.spec.request() });
-        amounts.fold(Held::default(), |sum, a| sum.plus(held_by_seat(&a, whole)))
+        amounts.fold(Held::default(), |sum, a| sum.plus(held_by_seat(&a, &job.spec)))
     }
 
     /// Whether jobs that fill may go beyond their owners' quotas.
@@ -85,10 +85,11 @@ impl Core {
                 return Err(Block::Array);
             }
         }
-        if !self.lends(filling) && !self.quota_allows(job.id, &Owner::of(job), least_held(spec)) {
-            return Err(Block::Quota);
-        }
-        Ok(())
+        let is_allowed = match spec.role {
+            Some(_) => self.quota_allows_roles(job, |role| least_held(&role.spec)),
+            None => self.lends(filling) || self.quota_allows(job.id, &Owner::of(job), least_held(spec)),
+        };
+        is_allowed.ok_or(Block::Quota)
     }
 
     /// Nodes for a job, in the order of ranks, or what is in the way. `kept`: also nodes that are
@@ -165,7 +166,7 @@ impl Core {
         let standbys = if filling { 0 } else { self.standbys_besides(job) };
         let want = job.spec.nodes as usize;
         let share = planted!(self, GangSharesNodes) && job.spec.largest() == 1;
-        if !job.spec.whole() || share {
+        if !job.spec.is_gang() || share {
             let overcommit = planted!(self, RoomOvercommitted);
             let each = if overcommit { Amount { slots: 1, gpus: 0, ..*each } } else { *each };
             let node = self.capacity.room(group, &each, reach, avoid).ok_or(Block::NoRoom)?;
@@ -181,12 +182,12 @@ impl Core {
             }
             return Ok(vec![node]);
         }
-        let idle = self.capacity.idle(group, each, reach);
+        let idle = self.capacity.available(group, each, job.spec.whole(), reach);
         let partial = planted!(self, PartialGang) && idle > 0;
         if idle < want && !partial {
             return Err(Block::NoRoom);
         }
-        let mut places = self.capacity.idle_places(group, each, reach, avoid);
+        let mut places = self.capacity.places(&job.spec, each, reach, avoid);
         let want = match job.spec.is_elastic() {
             true => {
                 let spare = idle.saturating_sub(standbys);
@@ -197,7 +198,10 @@ impl Core {
         let want = if partial { want.min(places.values().map(Vec::len).sum()) } else { want };
         let may_cross = span == Span::Crossing;
         let found = match self.policy.packing {
-            Packing::Topology => pack::gang(&places, want, may_cross),
+            Packing::Topology if job.spec.whole() => pack::gang(&places, want, may_cross),
+            Packing::Topology => pack::sharing_gang(&places, want, may_cross, |node| {
+                self.capacity.standing(node).is_some_and(|s| !s.idle && each.is_part_of(&s.kind.full))
+            }),
             Packing::FirstFit if may_cross => pack::first_fit(&places, want),
             Packing::FirstFit => by_zone(&places).values().find_map(|zone| pack::first_fit(zone, want)),
         };
@@ -308,7 +312,6 @@ impl Core {
                 Some(Span::OneZone)
             } else if !spec.one_zone
                 && self.policy.cross_zone_jobs > 0
-                && spec.whole()
                 && left.values().sum::<usize>() >= want
             {
                 Some(Span::Crossing)

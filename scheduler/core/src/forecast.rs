@@ -105,6 +105,7 @@ impl Core {
             spans: self.spans.clone(),
             windows: self.windows.clone(),
             validations: self.validations.clone(),
+            multi_group: self.multi_group.clone(),
             auto_cordons: self.auto_cordons.clone(),
             awake: self.awake.clone(),
             #[cfg(test)]
@@ -249,8 +250,13 @@ impl DryRun {
         let is_heard = |node| self.core.node(node).is_some_and(|node| node.connected && node.heard);
         let ranks = job.attempt()?.ranks.iter().filter(|slot| slot.state.is_live() && is_heard(slot.node));
         let reports = ranks.map(|slot| {
-            let report =
-                RankReport { key: job.key_of(slot.rank), state: state.clone(), pid: 0, master_port: 1 };
+            let report = RankReport {
+                key: job.key_of(slot.rank),
+                state: state.clone(),
+                pid: 0,
+                master_port: 1,
+                ports: Vec::new(),
+            };
             Event::Rank { node: slot.node, report, more: false }
         });
         Some(Event::Each(reports.collect()))

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl JobSpec {
     pub(crate) fn gpu_models(&self) -> GpuModels {
-        if self.largest() == 1 || self.gpus_per_node == 0 || self.hardware.is_mixed {
+        if self.largest() == 1 || self.gpus_per_node + self.gpu_share == 0 || self.hardware.is_mixed {
             GpuModels::Any
         } else if self.slurm || !self.only_nodes.is_empty() {
             // Slurm mixes models without being asked, and a list of nodes is a choice of them.
@@ -22,6 +22,19 @@ impl JobSpec {
 }
 
 impl Core {
+    /// Whether a submitted job shares its nodes, if it has several. One that names no GPU count gets all GPUs of its
+    /// nodes, and so keeps them to itself.
+    pub fn shares_nodes(&self, spec: &JobSpec) -> bool {
+        let lacks_gpus = |group: &str| {
+            self.census.nodes(group) > 0 && self.census.kinds(group).all(|(has, _)| has.gpus == 0)
+        };
+        let names_gpus = spec.is_shared || spec.gpus_per_node + spec.gpu_share > 0;
+        spec.largest() > 1
+            && !spec.exclusive
+            && !spec.validates
+            && (names_gpus || spec.group.split(',').all(lacks_gpus))
+    }
+
     /// The nodes of a job's group that are large enough for it, whether or not they are in service.
     fn large_nodes<'a>(&'a self, spec: &'a JobSpec) -> impl Iterator<Item = &'a Node> {
         self.nodes.values().filter(|node| {
@@ -85,7 +98,7 @@ mod tests {
     use crate::policy_tests::{bench, firm};
     use crate::unit_tests::Bench;
     use crate::{Event, JobState, NodeInfo, Policy};
-    use firefly_types::{JobId, NodeId};
+    use firefly_types::NodeId;
 
     /// Odd nodes have InfiniBand.
     fn lab(models: &[&str]) -> Bench {
@@ -109,10 +122,6 @@ mod tests {
         }
     }
 
-    fn nodes_of(b: &Bench, id: JobId) -> Vec<u32> {
-        b.core.job(id).unwrap().attempt().into_iter().flat_map(|a| &a.seats).map(|seat| seat.node.0).collect()
-    }
-
     #[test]
     fn a_job_gets_only_nodes_with_its_hardware() {
         let [small, large] = [24_u64, 80].map(|gib| format!("gpumem:{}", gib << 30));
@@ -126,7 +135,7 @@ mod tests {
         ] {
             let mut b = lab(&["NVIDIA L4", "NVIDIA H100", "NVIDIA H100", "NVIDIA A10"]);
             let jobs = [(); 4].map(|()| b.submit_spec(job(1, hardware)));
-            let used = BTreeSet::from_iter(jobs.iter().flat_map(|id| nodes_of(&b, *id)));
+            let used = BTreeSet::from_iter(jobs.iter().flat_map(|id| b.nodes_of(*id)));
             assert_eq!(Vec::from_iter(used), expected, "{hardware}");
         }
     }
@@ -135,7 +144,7 @@ mod tests {
     fn a_gang_waits_for_one_model_unless_it_allows_a_mix() {
         let mut b = lab(&["NVIDIA H100", "NVIDIA L4", "NVIDIA H100"]);
         let first = b.submit_spec(job(2, ""));
-        assert_eq!(nodes_of(&b, first), [1, 3]);
+        assert_eq!(b.nodes_of(first), [1, 3]);
         b.run(first);
         b.end(first, 0);
         let blocker = b.submit_spec(job(1, "h100"));
@@ -145,7 +154,7 @@ mod tests {
         let why = b.core.why(waiting, b.now).join("\n");
         assert!(why.contains("--mixed-gpus") && why.contains("it has only 0 GPUs free"), "{why}");
         let mixed = b.submit_spec(JobSpec { priority: 1, ..job(2, "mixed-gpus") });
-        assert!(nodes_of(&b, mixed).contains(&2));
+        assert!(b.nodes_of(mixed).contains(&2));
     }
 
     #[test]
@@ -170,7 +179,7 @@ mod tests {
         let mut b = lab(&["NVIDIA L4", "NVIDIA H100", "NVIDIA H100"]);
         let elastic = b.submit_spec(JobSpec { most_nodes: 3, ..job(1, "") });
         b.wait(600);
-        assert_eq!(nodes_of(&b, elastic), [2, 3]);
+        assert_eq!(b.nodes_of(elastic), [2, 3]);
     }
 
     #[test]

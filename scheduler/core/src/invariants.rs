@@ -1,6 +1,6 @@
 //! What must hold between any two events.
 
-use crate::amount::Amount;
+use crate::amount::{Amount, WHOLE_GPU};
 use crate::job::{Job, JobState, RankState, Stage};
 use crate::node::Census;
 use crate::quota::{Ledger, Owner};
@@ -53,18 +53,15 @@ impl Core {
     fn check_nodes(&self, seats: &mut BTreeMap<NodeId, BTreeMap<JobId, (u32, Amount, u64)>>) -> Check {
         for (id, node) in &self.nodes {
             let expected = seats.remove(id).unwrap_or_default();
-            let same = node.seats.len() == expected.len()
-                && expected.iter().all(|(job, (i, amount, _))| node.seats.get(job) == Some(&(*i, *amount)));
-            if !same {
+            if node.seats != expected {
                 return Err(format!("{id}: seats of {:?}, but {expected:?} are there", node.seats));
             }
             let sum = expected.values().fold(Amount::default(), |sum, (_, a, _)| sum.plus(a));
-            let gpus = expected.values().map(|(_, _, g)| g.count_ones()).sum::<u32>();
+            let shared = node.shared_gpus(|_| false);
+            let own = expected.values().filter(|(_, amount, _)| amount.partial_gpu() == 0).map(|(.., g)| g);
+            let gpus = own.chain(shared.keys()).map(|g| g.count_ones()).sum::<u32>();
             let set = expected.values().fold(0, |set, (_, _, g)| set | g);
-            if sum != node.taken || set != node.gpus_taken {
-                return Err(format!("{id}: {:?} is booked as taken, {sum:?} is", node.taken));
-            }
-            if gpus != set.count_ones() {
+            if gpus != set.count_ones() || shared.iter().any(|(gpu, used)| *gpu == 0 || *used > WHOLE_GPU) {
                 return Err(format!("{id}: an accelerator is given to two jobs: {expected:?}"));
             }
             // A node may come back smaller than it was; what was placed since must fit.
@@ -178,6 +175,10 @@ impl Core {
             return Err("it is in the queue and may not start".into());
         }
         crate::retention::check(self, job)?;
+        let is_live = |role: &Job| role.attempt().is_some_and(|attempt| attempt.stage != Stage::Ended);
+        if is_live(job) && !self.jobs.get(&job.main_role()).is_some_and(is_live) {
+            return Err("it runs without its main role".into());
+        }
         if crate::elastic::may_grow(job) != self.growing.contains_key(&id) {
             return Err("it can use more nodes and is not listed so, or the other way round".into());
         }
@@ -249,7 +250,7 @@ fn check_attempts(job: &Job) -> Check {
         }
         for (i, seat) in attempt.seats.iter().enumerate() {
             let slots = attempt.ranks.get(attempt.ranks_of_seat(i)).unwrap_or_default();
-            let occupied = slots.iter().any(|r| r.state.occupies());
+            let occupied = slots.iter().any(|r| r.state.occupies()) || job.keeps_seats(attempt);
             if slots.iter().any(|r| r.node != seat.node) || occupied != (seat.returned_unix_ms == 0) {
                 return Err(format!("attempt {}: the seat on {} and its ranks disagree", epoch.0, seat.node));
             }

@@ -1,12 +1,12 @@
 //! Jobs, their attempts and the ranks of those.
 
-use crate::amount::Amount;
+use crate::amount::{Amount, Usage};
 use crate::days::Days;
 use crate::fault_actions::RepeatedFailure;
 use crate::rank_key::RankKey;
 use crate::shared_spec::SharedSpec;
 use crate::signal::signal_name;
-use crate::spec::{Dependency, is_default};
+use crate::spec::{Dependency, JobSpec, is_default};
 use crate::time::{Now, millis};
 use firefly_types::{AttemptEpoch, JobId, Nanos, NodeId, Rank};
 use serde::{Deserialize, Serialize};
@@ -290,6 +290,11 @@ impl Job {
         self.attempt().map_or(AttemptEpoch(0), |a| a.epoch)
     }
 
+    /// Whether the attempt holds its seats although their ranks are over, so that its role can restart on them.
+    pub(crate) fn keeps_seats(&self, attempt: &Attempt) -> bool {
+        self.spec.is_side_role() && attempt.stage != Stage::Ended
+    }
+
     /// Ranks of the last attempt whose end is not proven.
     pub fn unproven(&self) -> impl Iterator<Item = &RankSlot> {
         let attempt = self.attempt().filter(|a| a.tally.lost > 0);
@@ -385,6 +390,13 @@ pub struct Seat {
     pub gpus: u64,
     /// Milliseconds since 1970 when it was given back, or 0.
     pub returned_unix_ms: u64,
+}
+
+impl Seat {
+    /// What holding it for so long is charged. Only a gang that fills the node uses node time.
+    pub(crate) fn usage(&self, spec: &JobSpec, ms: u64) -> Usage {
+        Usage::of(&self.amount, spec.is_gang() && self.milli == 1_000, ms)
+    }
 }
 
 /// How far a suspension has come.
@@ -542,6 +554,9 @@ pub struct RankSlot {
     pub state: RankState,
     /// Process id, 0 if unknown.
     pub pid: u32,
+    /// The numbers of its named ports.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<u16>,
 }
 
 /// States of a rank.

@@ -39,6 +39,8 @@ pub(crate) struct Jobs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Holder {
     pub(crate) job: JobId,
+    /// The job that is preempted in its place: its main role, or itself.
+    pub(crate) main_role: JobId,
     pub(crate) priority: i32,
     pub(crate) user_rank: i32,
     /// Size of the gang.
@@ -70,6 +72,7 @@ impl Holder {
     pub(crate) fn of(job: &Job, attempt: &Attempt) -> Self {
         Self {
             job: job.id,
+            main_role: job.main_role(),
             priority: job.priority,
             user_rank: job.spec.user_rank,
             nodes: job.nodes(),

@@ -9,8 +9,8 @@
 //! quota: user x group x priority -> most nodes, GPUs, cores
 //! ```
 //!
-//! Gangs (and exclusive jobs) take whole nodes; a job on one node may take a part. A job belongs to
-//! exactly one group, so that no limit on a group can be evaded by not naming it.
+//! A job takes the same part of each of its nodes, or whole nodes. It belongs to exactly one group at a
+//! time, so that no limit on a group can be evaded by not naming it. Roles are jobs that start and end together.
 //!
 //! # How things go
 //!
@@ -52,6 +52,8 @@
 //! | `pass` | who starts now, entitled or filling |
 //! | `fit`, `start` | whether a job may start and where; what follows when it does |
 //! | `elastic` | how many nodes a job gets that can use more or fewer, and when it goes on with more |
+//! | `role_placement`, `role_attempts` | where a job's roles go, and what follows when one of them ends |
+//! | `groups` | when a job starts in another of its groups |
 //! | `seats`, `accounts` | what ranks hold until they are over; who used how much |
 //! | `presence` | which nodes are there, and what they say |
 //! | `reserve` | what the first blocked job of a group waits for |
@@ -75,6 +77,7 @@
 //! * **gang**: an attempt has all of its ranks, on as many distinct nodes as the job asked for, or within the range
 //!   that it gave;
 //! * **exclusivity**: no slot, core, byte or accelerator is given twice; a whole node is one job's;
+//! * **roles**: all roles of a job are placed in one step, and none runs or holds a node without the main one;
 //! * **barrier**: no rank is ordered to start before every rank of the attempt is held;
 //! * **one live attempt**: the next attempt is placed only when every rank of the one before has
 //!   ended, is reported absent by its own node, or has outlived its orphan lease;
@@ -166,6 +169,7 @@ mod faults;
 mod finished;
 mod fit;
 mod forecast;
+mod groups;
 mod hardware;
 mod hardware_choice;
 mod health;
@@ -198,6 +202,9 @@ mod requests;
 mod reserve;
 mod restart;
 mod retention;
+mod role;
+mod role_attempts;
+mod role_placement;
 mod rules;
 mod run_times;
 mod seats;
@@ -235,6 +242,8 @@ mod preset_tests;
 #[cfg(test)]
 mod reference_tests;
 #[cfg(test)]
+mod role_tests;
+#[cfg(test)]
 mod scale_tests;
 #[cfg(test)]
 mod sim_tests;
@@ -244,7 +253,7 @@ mod unit_tests;
 mod why_tests;
 
 pub use accounts::Charge;
-pub use amount::{Amount, Usage};
+pub use amount::{Amount, Usage, WHOLE_GPU};
 pub use array::Numbers;
 pub use days::Days;
 pub use event::{
@@ -268,6 +277,7 @@ pub use rank_key::RankKey;
 pub use refusal::Refusal;
 pub use replay::{Difference, Entry, LOG_VERSION, Outcome, Replay, Start};
 pub use retention::SKIPPED;
+pub use role::{MAX_ROLES, Role};
 pub use rules::{Displace, OrderBy, Preset};
 pub use shared_spec::SharedSpec;
 pub use signal::signal_name;

@@ -1,6 +1,6 @@
 //! Nodes: what they have, where they stand, what is on them, when they were last heard.
 
-use crate::amount::{Amount, MOST_GPUS};
+use crate::amount::{Amount, MOST_GPUS, WHOLE_GPU};
 use crate::rank_key::RankKey;
 use firefly_types::{JobId, Nanos, NodeId};
 use serde::{Deserialize, Serialize};
@@ -60,6 +60,9 @@ pub struct NodeInfo {
     /// Whether its agent runs its health checks on request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_check_requests: bool,
+    /// Whether its agent is of release 0.5.0, which knows neither roles nor shares of GPUs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_outdated: bool,
     /// The identity of its machine, as text. Empty if it is unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub machine: String,
@@ -74,6 +77,7 @@ impl NodeInfo {
             cores: self.cores,
             memory_bytes: self.memory_bytes,
             tmp_bytes: self.tmp_bytes,
+            gpu_share: if self.gpus > 0 { WHOLE_GPU } else { 0 },
         }
     }
 }
@@ -125,12 +129,8 @@ pub struct Node {
     pub(crate) look_at: Nanos,
     /// Last sign of life (or the start of this scheduler).
     pub last_heard: Nanos,
-    /// What each job holds here: index of the seat in the job's newest attempt, and the amount.
-    pub(crate) seats: BTreeMap<JobId, (u32, Amount)>,
-    /// Sum of the seats.
-    pub(crate) taken: Amount,
-    /// Accelerators that seats hold.
-    pub(crate) gpus_taken: u64,
+    /// What each job holds here: index of the seat in the job's newest attempt, the amount, and its GPUs as a set of bits.
+    pub(crate) seats: BTreeMap<JobId, (u32, Amount, u64)>,
     /// The job that has the whole node, if one has.
     pub(crate) whole: Option<JobId>,
     /// The blocked job that waits for this node.
@@ -248,8 +248,6 @@ impl Node {
             look_at: now,
             last_heard: now,
             seats: BTreeMap::new(),
-            taken: Amount::default(),
-            gpus_taken: 0,
             whole: None,
             held_for: None,
             claimed_by: None,
@@ -302,16 +300,56 @@ impl Node {
 
     /// Slots taken, strays included.
     pub fn used(&self) -> u32 {
-        self.taken.slots.saturating_add(u32::try_from(self.strays.len()).unwrap_or(u32::MAX))
+        let slots: u32 = self.seats.values().map(|(_, amount, _)| amount.slots).sum();
+        slots.saturating_add(u32::try_from(self.strays.len()).unwrap_or(u32::MAX))
     }
 
     /// What is left for jobs that share it.
     pub fn free(&self) -> Amount {
+        self.free_without(|_| false)
+    }
+
+    /// The same once some jobs have left.
+    pub(crate) fn free_without(&self, has_left: impl Fn(JobId) -> bool) -> Amount {
         // Of a stray nobody knows what it holds beyond its slot: nothing joins it.
-        if self.whole.is_some() || !self.strays.is_empty() {
+        if self.whole.is_some_and(|job| !has_left(job)) || !self.strays.is_empty() {
             return Amount::default();
         }
-        self.record.info.amount().minus(&self.taken)
+        let staying = self.seats.iter().filter(|(job, _)| !has_left(**job));
+        let free = staying.fold(self.record.info.amount(), |free, (_, (_, amount, _))| free.minus(amount));
+        let shared = self.shared_gpus(has_left);
+        let gpus = free.gpus.saturating_sub(u32::try_from(shared.len()).unwrap_or(u32::MAX));
+        let least_used = if gpus > 0 { 0 } else { shared.into_values().min().unwrap_or(WHOLE_GPU) };
+        Amount { gpus, gpu_share: WHOLE_GPU.saturating_sub(least_used), ..free }
+    }
+
+    /// The GPUs that jobs share, each with the sum of their shares.
+    pub(crate) fn shared_gpus(&self, has_left: impl Fn(JobId) -> bool) -> BTreeMap<u64, u32> {
+        let mut shared = BTreeMap::new();
+        for (_, (_, amount, gpu)) in
+            self.seats.iter().filter(|(job, seat)| seat.1.partial_gpu() > 0 && !has_left(**job))
+        {
+            *shared.entry(*gpu).or_default() += amount.gpu_share;
+        }
+        shared
+    }
+
+    /// The GPUs for a new seat: the fullest shared one that has room for its share, or else the lowest that nobody has.
+    pub(crate) fn choose_gpus(&self, amount: &Amount) -> u64 {
+        let share = amount.partial_gpu();
+        let shared =
+            self.shared_gpus(|_| share == 0).into_iter().filter(|(_, used)| used + share <= WHOLE_GPU);
+        if let Some((gpu, _)) = shared.max_by_key(|(_, used)| *used) {
+            return gpu;
+        }
+        let taken = self.seats.values().fold(0, |set, (.., gpus)| set | gpus);
+        let free = (0..self.record.info.amount().gpus).map(|index| 1 << index).filter(|gpu| taken & gpu == 0);
+        free.take(amount.gpus.max(share.min(1)) as usize).sum()
+    }
+
+    /// Whether it could take a seat now: a whole one if `whole`.
+    pub(crate) fn has_room(&self, each: &Amount, whole: bool) -> bool {
+        each.fits(&self.free()) && (self.idle() || !whole)
     }
 
     /// Whether nothing is on it.
@@ -320,19 +358,14 @@ impl Node {
     }
 
     pub(crate) fn take(&mut self, job: JobId, seat: u32, amount: Amount, gpus: u64, whole: bool) {
-        self.seats.insert(job, (seat, amount));
-        self.taken = self.taken.plus(&amount);
-        self.gpus_taken |= gpus;
+        self.seats.insert(job, (seat, amount, gpus));
         if whole {
             self.whole = Some(job);
         }
     }
 
-    pub(crate) fn give_back(&mut self, job: JobId, gpus: u64) {
-        if let Some((_, amount)) = self.seats.remove(&job) {
-            self.taken = self.taken.minus(&amount);
-            self.gpus_taken &= !gpus;
-        }
+    pub(crate) fn give_back(&mut self, job: JobId) {
+        self.seats.remove(&job);
         if self.whole == Some(job) {
             self.whole = None;
         }

@@ -81,7 +81,12 @@ impl Core {
             return;
         }
         let mut rest = all;
-        for (job, (_, amount)) in &node.seats {
+        let shared = Amount {
+            gpus: u32::try_from(node.shared_gpus(|_| false).len()).unwrap_or(0),
+            ..Amount::default()
+        };
+        (rest, share.used) = (rest.minus(&shared), share.used.plus(&shared));
+        for (job, (_, amount, _)) in &node.seats {
             // An exclusive job uses the whole node.
             let held = if node.whole == Some(*job) { rest } else { *amount };
             rest = rest.minus(&held);

@@ -26,6 +26,19 @@ pub(crate) fn gang(idle: &Idle<'_>, want: usize, may_cross: bool) -> Option<Vec<
     Some(taken)
 }
 
+/// As [`gang`], for a job that shares its nodes. It takes partly used ones if they suffice, so that idle nodes stay whole.
+pub(crate) fn sharing_gang(
+    places: &Idle<'_>,
+    want: usize,
+    may_cross: bool,
+    is_partly_used: impl Fn(NodeId) -> bool,
+) -> Option<Vec<NodeId>> {
+    let used =
+        |nodes: &Vec<NodeId>| Vec::from_iter(nodes.iter().copied().take_while(|node| is_partly_used(*node)));
+    let used = places.iter().map(|(site, nodes)| (*site, used(nodes))).filter(|(_, nodes)| !nodes.is_empty());
+    gang(&used.collect(), want, false).or_else(|| gang(places, want, may_cross))
+}
+
 /// `want` of the idle nodes by number, wherever they are.
 pub(crate) fn first_fit(idle: &Idle<'_>, want: usize) -> Option<Vec<NodeId>> {
     let mut all: Vec<NodeId> = idle.values().flatten().copied().collect();

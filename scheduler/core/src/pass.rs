@@ -25,12 +25,13 @@ use crate::fit::Block;
 use crate::job::{Opportunistic, Stage};
 use crate::order;
 use crate::policy::Backfill;
-use crate::queue::{ClassId, Entry, RuledOut, Scope, ShapeId};
+use crate::queue::{ClassId, Entry, RuledOut, Scope, Shape, ShapeId};
 use crate::quota::{Held, Owner, held_by_seat};
+use crate::role_placement::Placement;
 use crate::state::{Core, Out, planted, reached};
 use crate::time::Now;
 use crate::users::Turn;
-use firefly_types::JobId;
+use firefly_types::{JobId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -98,17 +99,19 @@ impl Core {
         // Ending a victim that had not begun to run frees nodes at once: one more round then.
         // Whatever is still to be done after some rounds waits for the next event.
         for _ in 0..4 {
-            let awake = std::mem::take(&mut self.awake);
-            if awake.is_empty() {
+            if self.awake.is_empty() {
                 return;
             }
+            self.wake_groups_of_roles();
+            let awake = std::mem::take(&mut self.awake);
             // Groups share little but the limit on jobs across zones: the first in line goes first.
             let lane = |group: &String| self.queue.first_lane(group);
-            let mut groups: Vec<_> = awake.into_iter().map(|(g, anew)| (lane(&g), g, anew)).collect();
+            let mut groups: Vec<_> = awake.iter().map(|(g, anew)| (lane(g), g, *anew)).collect();
             groups.sort_unstable();
             for (_, group, anew) in groups {
-                self.pass_group(&group, anew, now, out);
+                self.pass_group(group, anew, now, out);
             }
+            self.start_in_other_groups(&awake, now, out);
         }
         if !self.awake.is_empty() {
             reached!(self, "unfinished passes");
@@ -279,7 +282,7 @@ impl Core {
             if too_many || tried || shape.nodes > largest || (must_suspend && !shape.suspendable) {
                 continue;
             }
-            if shape.whole || self.capacity.room(group, &shape.each, reach, &BTreeSet::new()).is_some() {
+            if shape.whole || self.has_shared_room(shape, reach) {
                 fitting.push(id);
             } else {
                 in_vain.push(id);
@@ -300,10 +303,18 @@ impl Core {
         shapes.retain(|id| {
             self.queue.shape(*id).is_some_and(|shape| match shape.whole {
                 true => shape.nodes as usize <= idle,
-                false => self.capacity.room(group, &shape.each, reach, &BTreeSet::new()).is_some(),
+                false => self.has_shared_room(shape, reach),
             })
         });
         !shapes.is_empty()
+    }
+
+    /// Whether enough nodes have room for a job that shares them.
+    fn has_shared_room(&self, shape: &Shape, reach: Kept) -> bool {
+        match shape.nodes {
+            1 => self.capacity.room(&shape.group, &shape.each, reach, &BTreeSet::new()).is_some(),
+            nodes => self.capacity.available(&shape.group, &shape.each, false, reach) >= nodes as usize,
+        }
     }
 
     /// Where a job of a shape did not fit, none of the others does: a look at each would cost more
@@ -368,7 +379,7 @@ impl Core {
             return Err(Block::NoRoom);
         }
         let may = match mode {
-            Mode::Passing => !is_head,
+            Mode::Passing => !is_head && self.jobs.get(&id).is_some_and(|job| job.spec.role.is_none()),
             Mode::Filling => self.may_fill(id, now),
             Mode::InTime => !is_head && self.ends_in_time(id, now),
             _ => true,
@@ -398,6 +409,8 @@ impl Core {
     fn may_fill(&self, id: JobId, now: Now) -> bool {
         let Some(job) = self.jobs.get(&id) else { return false };
         match self.policy.backfill {
+            // One role that had to give way would take all others with it.
+            Backfill::Opportunistic if job.spec.role.is_some() => false,
             Backfill::Opportunistic => {
                 job.spec.suspendable && job.suspended_lately(now) < self.policy.suspensions_per_hour as usize
             }
@@ -428,9 +441,9 @@ impl Core {
             else {
                 continue;
             };
-            let whole = job.spec.whole();
-            let held =
-                attempt.seats_held().fold(Held::default(), |sum, s| sum.plus(held_by_seat(&s.amount, whole)));
+            let held = attempt
+                .seats_held()
+                .fold(Held::default(), |sum, s| sum.plus(held_by_seat(&s.amount, &job.spec)));
             let owner = Owner::of(job);
             if !self.quota_allows(id, &owner, held) {
                 continue;
@@ -449,6 +462,40 @@ impl Core {
         }
     }
 
+    /// Tells the head of a group that a job starts on nodes that it may be waiting for.
+    fn take_from_head(&mut self, group: &str, id: JobId, nodes: &[NodeId], mode: Mode) {
+        if mode == Mode::InTime {
+            // The head goes on waiting for these nodes: this one is off them by then.
+            if let Some(reservation) = self.reservations.get_mut(group) {
+                reservation.present.insert(id);
+            }
+        } else if mode != Mode::Filling && !planted!(self, HeadOvertaken) {
+            self.overrun(group, id, nodes, mode == Mode::Leading);
+        }
+    }
+
+    /// Starts all roles of a job. `mode` is that of the pass in which `offered` had its turn.
+    fn start_roles(&mut self, offered: JobId, placement: &Placement, mode: Mode, now: Now, out: &mut Out) {
+        reached!(self, "jobs with roles");
+        self.drop_reservations(|(_, r)| placement.iter().any(|(id, _)| *id == r.job));
+        let served = self.jobs.get(&offered).map(|job| job.spec.group.clone());
+        for (id, nodes) in placement {
+            let Some(job) = self.jobs.get_mut(id) else { continue };
+            if job.spec.is_side_role() {
+                (job.failures, job.hang_restarts) = (0, 0);
+            }
+            let group = job.spec.group.clone();
+            self.take_from_head(
+                &group,
+                *id,
+                nodes,
+                if served.as_ref() == Some(&group) { mode } else { Mode::Leading },
+            );
+            self.leave_line(*id);
+            self.start(*id, nodes, None, now, out);
+        }
+    }
+
     fn try_start(
         &mut self,
         Candidate { id, class, holder }: Candidate,
@@ -462,6 +509,12 @@ impl Core {
         self.own_limits(self.jobs.get(&id).ok_or(Block::TooLarge)?, filling)?;
         let Some(shape) = self.queue.shape_of(class) else { return Err(Block::TooLarge) };
         let Some(job) = self.jobs.get(&id) else { return Err(Block::TooLarge) };
+        if job.spec.role.is_some() {
+            let placement = self.place_roles(job, kept, now).map_err(|(block, _)| block)?;
+            self.take_turn(id, holder, now, out);
+            self.start_roles(id, &placement, mode, now, out);
+            return Ok(());
+        }
         let in_vain = self.tried.get(&shape).is_some_and(|t| t.in_vain(filling, kept, generation));
         if in_vain && (filling || !self.made_way(job)) {
             return Err(Block::NoRoom);
@@ -477,14 +530,7 @@ impl Core {
                     None
                 };
                 let group = job.spec.group.clone();
-                if mode == Mode::InTime {
-                    // The head goes on waiting for these nodes: this one is off them by then.
-                    if let Some(reservation) = self.reservations.get_mut(&group) {
-                        reservation.present.insert(id);
-                    }
-                } else if mode != Mode::Filling && !planted!(self, HeadOvertaken) {
-                    self.overrun(&group, id, &nodes, mode == Mode::Leading);
-                }
+                self.take_from_head(&group, id, &nodes, mode);
                 self.take_turn(id, holder, now, out);
                 self.start(id, &nodes, opportunistic, now, out);
                 Ok(())

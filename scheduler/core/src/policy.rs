@@ -224,7 +224,7 @@ pub struct Quota {
     pub group: String,
     /// Priority that the quota applies to. Default: each priority.
     pub priority: Option<i32>,
-    /// Maximum number of whole nodes in use at once.
+    /// Maximum number of nodes in use at once by multi-node and exclusive jobs.
     pub nodes: Option<u32>,
     /// Maximum number of GPUs in use at once, including those of whole nodes.
     pub gpus: Option<u32>,

@@ -50,8 +50,8 @@ impl Bench {
         self.core.explain(job, self.now).unwrap()
     }
 
-    fn nodes_of(&self, job: JobId) -> Vec<u32> {
-        self.core.job(job).unwrap().attempt().unwrap().seats.iter().map(|s| s.node.0).collect()
+    pub(crate) fn nodes_of(&self, job: JobId) -> Vec<u32> {
+        self.core.job(job).unwrap().attempt().into_iter().flat_map(|a| &a.seats).map(|s| s.node.0).collect()
     }
 }
 
@@ -794,7 +794,7 @@ fn a_recorded_day_replays_to_the_same_decisions_and_another_policy_differs() {
     }
     let key = RankKey { job: JobId(1), epoch: AttemptEpoch(1), rank: Rank(0) };
     for state in [Reported::Prepared, Reported::Running, exit(0)] {
-        let report = RankReport { key, state, pid: 1, master_port: 20_000 };
+        let report = RankReport { key, state, pid: 1, master_port: 20_000, ports: Vec::new() };
         step(&mut b, Event::Rank { node: NodeId(1), report, more: false });
     }
     let differences = |policy: Option<Policy>| {

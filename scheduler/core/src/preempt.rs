@@ -106,7 +106,10 @@ impl Core {
             }
             let cost = match grip {
                 Grip::Leaving => 0,
-                Grip::Loose => self.lost_work(holder, now),
+                Grip::Loose => {
+                    let main = self.main_holder(holder).map_or(0, |main| self.lost_work(&main, now));
+                    self.lost_work(holder, now).saturating_add(main)
+                }
                 Grip::Firm => stays(holder, self.policy.backfill, now),
             };
             let price = if grip == Grip::Loose { price(cost, holder.milli, wanted) } else { cost };
@@ -132,7 +135,16 @@ impl Core {
         Asks { job, behind, slices, used, urgency, bounds }
     }
 
+    /// The main role of a side role that has a live attempt.
+    fn main_holder(&self, role: &Holder) -> Option<Holder> {
+        let main = (role.main_role != role.job && role.stage != Stage::Ended).then_some(role.main_role)?;
+        self.jobs.get(&main).and_then(|main| Some(Holder::of(main, main.attempt()?)))
+    }
+
     fn grip(&self, asks: &Asks<'_>, running: &Holder, now: Now) -> Grip {
+        if let Some(main) = self.main_holder(running) {
+            return self.grip(asks, &main, now);
+        }
         if matches!(running.stage, Stage::Suspending | Stage::Ending) {
             return Grip::Leaving;
         }

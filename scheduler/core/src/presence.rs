@@ -220,7 +220,7 @@ impl Core {
     pub(crate) fn ranks_on(&self, id: NodeId) -> Vec<(JobId, Rank)> {
         let Some(node) = self.nodes.get(&id) else { return Vec::new() };
         let mut ranks = Vec::new();
-        for (job, (seat, _)) in &node.seats {
+        for (job, (seat, ..)) in &node.seats {
             let Some(attempt) = self.jobs.get(job).and_then(Job::attempt) else { continue };
             let slots = attempt.ranks.get(attempt.ranks_of_seat(*seat as usize)).unwrap_or_default();
             ranks.extend(slots.iter().filter(|r| r.state.occupies()).map(|r| (*job, r.rank)));

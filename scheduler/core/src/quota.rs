@@ -1,6 +1,6 @@
 //! Quotas: how much a user may hold of a group at a priority, and who holds what.
 
-use crate::amount::Amount;
+use crate::amount::{Amount, WHOLE_GPU};
 use crate::job::Job;
 use crate::policy::Quota;
 use crate::spec::JobSpec;
@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 pub(crate) struct Held {
     pub(crate) nodes: u32,
     pub(crate) gpus: u32,
+    /// Thousandths of GPUs.
+    pub(crate) gpu_shares: u32,
     pub(crate) cores: u32,
 }
 
@@ -19,6 +21,7 @@ impl Held {
         Held {
             nodes: self.nodes.saturating_add(other.nodes),
             gpus: self.gpus.saturating_add(other.gpus),
+            gpu_shares: self.gpu_shares.saturating_add(other.gpu_shares),
             cores: self.cores.saturating_add(other.cores),
         }
     }
@@ -27,6 +30,7 @@ impl Held {
         Held {
             nodes: self.nodes.saturating_sub(other.nodes),
             gpus: self.gpus.saturating_sub(other.gpus),
+            gpu_shares: self.gpu_shares.saturating_sub(other.gpu_shares),
             cores: self.cores.saturating_sub(other.cores),
         }
     }
@@ -36,7 +40,8 @@ impl Quota {
     /// Whether `held` stays within it.
     pub(crate) fn allows(&self, held: Held) -> bool {
         let within = |limit: Option<u32>, n: u32| limit.is_none_or(|l| n <= l);
-        within(self.nodes, held.nodes) && within(self.gpus, held.gpus) && within(self.cores, held.cores)
+        let gpus = held.gpus.saturating_add(held.gpu_shares.div_ceil(WHOLE_GPU));
+        within(self.nodes, held.nodes) && within(self.gpus, gpus) && within(self.cores, held.cores)
     }
 }
 
@@ -111,15 +116,21 @@ impl Ledger {
 pub(crate) fn least_held(spec: &JobSpec) -> Held {
     let n = spec.nodes;
     Held {
-        nodes: if spec.whole() { n } else { 0 },
+        nodes: if spec.is_gang() { n } else { 0 },
         gpus: spec.gpus_per_node.saturating_mul(n),
+        gpu_shares: spec.gpu_share.saturating_mul(n),
         cores: spec.cores_per_node.saturating_mul(n),
     }
 }
 
 /// What a seat counts against a quota.
-pub(crate) fn held_by_seat(amount: &Amount, whole: bool) -> Held {
-    Held { nodes: u32::from(whole), gpus: amount.gpus, cores: amount.cores }
+pub(crate) fn held_by_seat(amount: &Amount, spec: &JobSpec) -> Held {
+    Held {
+        nodes: spec.is_gang().into(),
+        gpus: amount.gpus,
+        gpu_shares: amount.partial_gpu(),
+        cores: amount.cores,
+    }
 }
 
 #[cfg(test)]
@@ -152,8 +163,8 @@ mod tests {
     #[test]
     fn each_dimension_is_a_limit_of_its_own() {
         let quota = Quota { nodes: Some(2), gpus: Some(16), ..Quota::default() };
-        assert!(quota.allows(Held { nodes: 2, gpus: 16, cores: 9_999 }));
-        assert!(!quota.allows(Held { nodes: 3, gpus: 0, cores: 0 }));
-        assert!(!quota.allows(Held { nodes: 0, gpus: 17, cores: 0 }));
+        assert!(quota.allows(Held { nodes: 2, gpus: 16, cores: 9_999, gpu_shares: 0 }));
+        assert!(!quota.allows(Held { nodes: 3, gpus: 0, cores: 0, gpu_shares: 0 }));
+        assert!(!quota.allows(Held { nodes: 0, gpus: 17, cores: 0, gpu_shares: 0 }));
     }
 }

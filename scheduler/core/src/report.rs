@@ -1,12 +1,12 @@
 //! What nodes say about ranks.
 
 use crate::event::{Order, RankReport, Reported};
-use crate::job::{DETAIL_BYTES, EndCause, Exit, RankState, Stage};
+use crate::job::{Attempt, DETAIL_BYTES, EndCause, Exit, Job, RankState, Stage};
 use crate::rank_key::RankKey;
 use crate::state::{Core, Out, planted};
 use crate::text::counted;
 use crate::time::Now;
-use firefly_types::NodeId;
+use firefly_types::{JobId, NodeId};
 use std::time::Duration;
 
 impl Core {
@@ -57,6 +57,7 @@ impl Core {
             (_, Reported::Exited(exit)) => self.exited(key, exit.clone(), now, out),
             (RankState::Assigned | RankState::Held, Reported::Prepared) => {
                 if stage == Stage::Preparing {
+                    slot.ports.clone_from(&report.ports);
                     if key.rank.0 == 0 && report.master_port != 0 {
                         attempt.master_port = report.master_port;
                     }
@@ -221,15 +222,22 @@ impl Core {
         }
     }
 
-    /// Starts all ranks, once all are held and the port is known.
+    /// Starts all ranks, once those of all roles are held and the ports are known.
     fn open_barrier(&mut self, key: RankKey, now: Now, out: &mut Out) {
         let early = planted!(self, BarrierOpensEarly);
-        let Some(job) = self.jobs.get_mut(&key.job) else { return };
-        let Some(attempt) = job.attempts.last_mut() else { return };
-        let all_held = attempt.tally.assigned == 0;
-        if attempt.stage != Stage::Preparing || attempt.master_port == 0 || !(all_held || early) {
-            return;
+        let Some(job) = self.jobs.get(&key.job) else { return };
+        let is_ready = |attempt: &Attempt| match attempt.stage {
+            Stage::Preparing => attempt.master_port != 0 && (attempt.tally.assigned == 0 || early),
+            stage => stage != Stage::Ending,
+        };
+        if self.roles(job).filter_map(Job::attempt).all(is_ready) {
+            job.role_ids().for_each(|id| self.run_attempt(id, now, out));
         }
+    }
+
+    fn run_attempt(&mut self, id: JobId, now: Now, out: &mut Out) {
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(attempt) = job.attempts.last_mut().filter(|a| a.stage == Stage::Preparing) else { return };
         attempt.stage = Stage::Running;
         attempt.since = now.mono;
         attempt.running_since = now.mono;
@@ -255,7 +263,6 @@ impl Core {
             // A suspension costs the way out and the way back.
             job.measure_suspend_cost(half.saturating_add(startup));
         }
-        let id = job.id;
         out.notes.push((id, epoch, text));
         out.dirty_jobs.insert(id);
         self.watch_attempt(id, now);

@@ -6,7 +6,7 @@ use crate::job::{EndCause, Job, JobState, Stage};
 use crate::order;
 use crate::policy::{Backfill, Policy};
 use crate::queue::{Applicant, Queue};
-use crate::quota::{Limits, Owner, least_held};
+use crate::quota::{Held, Limits, Owner, least_held};
 use crate::refusal::Refusal;
 use crate::rules::OrderBy;
 use crate::run_times::Slices;
@@ -25,7 +25,7 @@ use std::time::Duration;
 const GROWS: Duration = Duration::from_secs(60);
 
 impl Core {
-    pub(crate) fn submit(&mut self, mut spec: JobSpec, key: String, now: Now, out: &mut Out) {
+    pub(crate) fn submit(&mut self, spec: JobSpec, key: String, now: Now, out: &mut Out) {
         if let Some(&id) = self.keys.get(&key).filter(|_| !key.is_empty()) {
             out.answer = Some(Answer::Job(id));
             return;
@@ -33,9 +33,11 @@ impl Core {
         if key.len() > 256 {
             return out.refuse(Refusal::Invalid("an idempotency key can have at most 256 bytes".into()));
         }
-        if let Err(refusal) = self.check_submission(&spec, now) {
-            return out.refuse(refusal);
-        }
+        let mut specs = match self.checked_specs(&spec, now) {
+            Ok(specs) => specs.into_iter(),
+            Err(refusal) => return out.refuse(refusal),
+        };
+        let Some(mut spec) = specs.next() else { return };
         let numbers = match spec.numbers() {
             Ok(numbers) => numbers,
             Err(refusal) => return out.refuse(refusal),
@@ -49,7 +51,8 @@ impl Core {
         let partners = self.corresponding_jobs(&spec.after);
         let spec = SharedSpec::from(spec);
         self.finished.recheck(&spec.user);
-        for number in array {
+        let side_roles = specs.map(|spec| (SharedSpec::from(spec), None));
+        for (spec, number) in array.into_iter().map(|number| (spec.clone(), number)).chain(side_roles) {
             let id = JobId(self.next_job);
             self.next_job += 1;
             let key = if id == first { key.clone() } else { String::new() };
@@ -78,13 +81,36 @@ impl Core {
 
     /// Fails if a submission would be refused.
     pub fn check_submission(&self, spec: &JobSpec, now: Now) -> Result<(), Refusal> {
+        self.checked_specs(spec, now).map(drop)
+    }
+
+    /// The specifications that a submission stores: one, or one for each role.
+    fn checked_specs(&self, spec: &JobSpec, now: Now) -> Result<Vec<JobSpec>, Refusal> {
         spec.validate()?;
         self.check_dependencies(&spec.after, spec.any_dependency)?;
-        self.possible(spec, now)
+        if spec.roles.is_empty() && spec.role.is_some() {
+            let what = "cannot submit one role of a job alone; use `ff job rerun` to run all of them again";
+            return Err(Refusal::Invalid(what.into()));
+        }
+        if spec.roles.is_empty() {
+            return Ok(vec![self.resolve_groups(spec, now)?]);
+        }
+        let roles = spec.split_roles();
+        for role in &roles {
+            let of_group = roles.iter().filter(|other| other.group == role.group);
+            self.possible(role, now)?;
+            self.check_quota(role, of_group.fold(Held::default(), |sum, other| sum.plus(least_held(other))))?;
+        }
+        self.check_roles_fit(&roles, now).map(|()| roles)
+    }
+
+    /// Whether a node has joined so recently that more are expected.
+    pub(crate) fn is_growing(&self, now: Now) -> bool {
+        self.grown.is_some_and(|at| now.mono.since(at) < GROWS)
     }
 
     /// Refuses what this site can never give, even when all of it is there and idle.
-    fn possible(&self, spec: &JobSpec, now: Now) -> Result<(), Refusal> {
+    pub(crate) fn possible(&self, spec: &JobSpec, now: Now) -> Result<(), Refusal> {
         let named = &self.policy.groups;
         let known = spec.group.is_empty()
             || named.contains_key(&spec.group)
@@ -102,7 +128,7 @@ impl Core {
         let there = self.census.nodes(&spec.group);
         let nodes = said.max(there);
         let all_there = said > 0 && there >= said;
-        let grows = !all_there && self.grown.is_some_and(|at| now.mono.since(at) < GROWS);
+        let grows = !all_there && self.is_growing(now);
         if nodes > 0 && spec.nodes as usize > nodes && (said > 0 || !grows) {
             return Err(Refusal::TooLarge { wanted: spec.nodes, group: spec.group.clone(), nodes });
         }
@@ -127,10 +153,14 @@ impl Core {
                 return Err(Refusal::Invalid(what));
             }
         }
+        self.check_quota(spec, least_held(spec))
+    }
+
+    /// Refuses a job that needs more than its owner may ever hold.
+    fn check_quota(&self, spec: &JobSpec, least: Held) -> Result<(), Refusal> {
         let owner = Owner { user: spec.user.clone(), group: spec.group.clone(), priority: spec.priority };
-        let least = least_held(spec);
         let lends = self.policy.borrow && self.policy.backfill == Backfill::Opportunistic;
-        if !(lends && spec.suspendable)
+        if !(lends && spec.suspendable && spec.role.is_none())
             && let Some(quota) = self.limits.of(&owner).filter(|q| !q.allows(least))
         {
             return Err(Refusal::BeyondQuota {
@@ -175,7 +205,7 @@ impl Core {
             return Err(Refusal::NoSuchNode(what.into()));
         }
         let wishes: [(u64, u64, &str); 5] = [
-            (wanted.gpus.into(), most(|a| a.gpus.into()), "GPUs"),
+            (wanted.gpus.max(wanted.gpu_share.min(1)).into(), most(|a| a.gpus.into()), "GPUs"),
             (wanted.slots.into(), most(|a| a.slots.into()), "slots for ranks"),
             (wanted.cores.into(), most(|a| a.cores.into()), "cores"),
             (mib(&wanted), most(mib), "MiB of memory"),
@@ -214,11 +244,16 @@ impl Core {
     }
 
     pub(crate) fn stop(&mut self, id: JobId, reason: String, now: Now, out: &mut Out) {
-        let Some(job) = self.jobs.get_mut(&id) else { return out.refuse(Refusal::NoJob(id)) };
-        out.answer = Some(Answer::Job(id));
-        if job.state.is_final() || job.stop.is_some() {
+        let main = self.jobs.get(&self.main_role(id));
+        if main.is_some_and(|main| main.state.is_final() || main.stop.is_some()) {
+            out.answer = Some(Answer::Job(id));
             return;
         }
+        if let Err(refusal) = self.check_whole_job(id, "stop") {
+            return out.refuse(refusal);
+        }
+        let Some(job) = self.jobs.get_mut(&id) else { return out.refuse(Refusal::NoJob(id)) };
+        out.answer = Some(Answer::Job(id));
         let reason = if reason.is_empty() { "stopped by a user".to_owned() } else { reason };
         job.stop = Some(reason.clone());
         job.requeue = false;
@@ -238,7 +273,7 @@ impl Core {
     pub(crate) fn close(&mut self, reason: &str, requeue: bool, now: Now, out: &mut Out) {
         self.closed = true;
         for id in self.active.clone() {
-            let Some(job) = self.jobs.get(&id) else { continue };
+            let Some(job) = self.jobs.get(&id).filter(|job| !job.spec.is_side_role()) else { continue };
             let Some(attempt) = job.attempt() else { continue };
             match attempt.stage {
                 Stage::Preparing => self.begin_end(id, EndCause::Suspended, reason.to_owned(), now, out),
@@ -292,19 +327,27 @@ impl Core {
     }
 
     /// Changes what a job's place in the queue depends on.
-    pub(crate) fn reorder(&mut self, id: JobId, now: Now, out: &mut Out, change: impl FnOnce(&mut Job)) {
+    pub(crate) fn reorder(&mut self, id: JobId, now: Now, out: &mut Out, change: impl Fn(&mut Job)) {
         let Some(job) = self.jobs.get(&id) else { return out.refuse(Refusal::NoJob(id)) };
         if job.state.is_final() {
             let what = format!("cannot reorder {}: it has already ended", job.label());
             return out.refuse(Refusal::NotNow(what));
         }
-        self.change_order(id, now, out, change);
+        job.role_ids().for_each(|role| self.change_order(role, now, out, &change));
         out.answer = Some(Answer::Job(id));
     }
 
     pub(crate) fn set_user_rank(&mut self, id: JobId, user_rank: i32, now: Now, out: &mut Out) {
-        if let Some(job) = self.jobs.get(&id).filter(|job| !job.state.is_final()) {
-            self.jobs.set_spec(id, JobSpec { user_rank, ..JobSpec::clone(&job.spec) });
+        let roles = self
+            .jobs
+            .get(&id)
+            .filter(|job| !job.state.is_final())
+            .into_iter()
+            .flat_map(|job| self.roles(job));
+        for (id, spec) in
+            Vec::from_iter(roles.map(|role| (role.id, JobSpec { user_rank, ..JobSpec::clone(&role.spec) })))
+        {
+            self.jobs.set_spec(id, spec);
         }
         self.reorder(id, now, out, |_| {});
     }
@@ -340,6 +383,13 @@ impl Core {
     /// Puts a pending job where it belongs: into the queue if only room is missing, else among
     /// those that wait for something else.
     pub(crate) fn enqueue(&mut self, id: JobId, now: Now, out: &mut Out) {
+        // What keeps one role waiting keeps all of them.
+        for role in self.jobs.get(&id).map(Job::role_ids).into_iter().flatten() {
+            self.enqueue_role(role, now, out);
+        }
+    }
+
+    fn enqueue_role(&mut self, id: JobId, now: Now, out: &mut Out) {
         if !self.is_ready(id, now, out) {
             return self.queue.remove(id);
         }
@@ -395,6 +445,9 @@ impl Core {
         }
         if job.spec.validates {
             self.validations.insert(id);
+        }
+        if self.jobs.get(&id).is_some_and(|job| self.has_several_groups(job)) {
+            self.multi_group.insert(id);
         }
         self.watch_wait(id, now);
         self.add_to_baseline(id, now);
@@ -537,10 +590,8 @@ impl Core {
         }
         let mut ids: Vec<JobId> = core.jobs.ids().collect();
         let mut out = Out::default();
-        ids.retain(|id| {
-            core.take_back(*id, now);
-            core.is_ready(*id, now, &mut out)
-        });
+        ids.iter().for_each(|id| core.take_back(*id, now));
+        ids.retain(|id| core.is_ready(*id, now, &mut out));
         core.line_up_all(&ids, now);
         let nodes: Vec<NodeId> = core.nodes.keys().copied().collect();
         for node in nodes {
@@ -686,6 +737,7 @@ impl Core {
 /// Whether a job has memories of its own, so that it may not fit where its equals do.
 fn is_alone(job: &Job, policy: &Policy, now: Now) -> bool {
     !job.avoid.is_empty()
+        || job.spec.role.is_some()
         || job.spec.names_nodes()
         || job.unstable >= policy.crash_loop
         || job.suspended_lately(now) >= policy.suspensions_per_hour as usize

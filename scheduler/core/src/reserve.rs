@@ -20,6 +20,7 @@ use crate::pass_state::Reservation;
 use crate::policy::Backfill;
 use crate::preempt::{Grip, Occupant};
 use crate::quota::Owner;
+use crate::spec::JobSpec;
 use crate::state::{Core, Out, planted, reached};
 use crate::time::Now;
 use firefly_types::{JobId, Nanos, NodeId};
@@ -29,7 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Victims beyond which a plan is not trimmed further: trimming looks at all of them for each.
-const TRIMMED: usize = 64;
+pub(crate) const TRIMMED: usize = 64;
 /// Time between two looks at whether a head that waits could displace its way: each costs a look at all that runs.
 const LOOKS_AGAIN: Duration = Duration::from_secs(120);
 /// Time after which it looks for better nodes even if it could not: that costs several times as much.
@@ -139,7 +140,8 @@ impl Core {
         leaving.retain(|job| seats.contains_key(job));
         let present = seats.keys().copied().collect();
         let shadow = self.shadow(&waits);
-        let crosses = self.in_several_zones(&plan.nodes);
+        let has_roles = self.jobs.get(&id).is_some_and(|job| job.spec.role.is_some());
+        let crosses = !has_roles && self.in_several_zones(&plan.nodes);
         self.hold_nodes(&group, id, &plan.nodes);
         reached!(self, "reservations");
         let nodes = plan.nodes;
@@ -172,7 +174,9 @@ impl Core {
     /// Whether the head still has what it waits for, and somebody whom it waits for.
     fn still_valid(&mut self, group: &str, id: JobId, now: Now) -> bool {
         let Some(r) = self.reservations.get(group).filter(|r| r.job == id && !r.stale) else { return false };
-        if r.waits.is_empty() && r.leaving.is_empty() {
+        // A reservation does not hear of jobs that leave other groups.
+        let is_in_other_groups = self.jobs.get(&id).is_some_and(|job| self.queued_roles(job).count() > 1);
+        if (r.waits.is_empty() && r.leaving.is_empty()) || is_in_other_groups {
             return false;
         }
         let looks = r.open && !r.waits.is_empty();
@@ -187,9 +191,11 @@ impl Core {
 
     /// Whether a gang may find enough nodes at once if all leave that may be displaced.
     fn may_displace_its_way(&self, id: JobId, now: Now) -> bool {
-        let Some(job) = self.jobs.get(&id).filter(|j| j.spec.whole()) else { return true };
+        let Some(job) = self.jobs.get(&id).filter(|j| j.spec.is_gang() && j.spec.role.is_none()) else {
+            return true;
+        };
         let reach = Kept::Claimed;
-        let idle = self.capacity.idle(&job.spec.group, &job.spec.request(), reach);
+        let idle = self.capacity.available(&job.spec.group, &job.spec.request(), job.spec.whole(), reach);
         idle + self.displaceable(job, now) >= job.spec.nodes as usize
     }
 
@@ -272,6 +278,7 @@ impl Core {
     /// Asks a running attempt to give way; one that has not begun to run is taken back.
     pub(crate) fn displace(&mut self, victim: JobId, winner: JobId, now: Now, out: &mut Out) {
         reached!(self, "displacements");
+        let victim = self.main_role(victim);
         let reason = match self.jobs.get(&winner) {
             Some(w) => format!("{} (priority {}) needs its nodes", w.label(), w.priority),
             None => format!("{winner} needs its nodes"),
@@ -279,7 +286,7 @@ impl Core {
         let stage = self.jobs.get(&victim).and_then(Job::attempt).map(|a| a.stage);
         if stage == Some(Stage::Running) {
             self.suspend(victim, reason, false, now, out);
-        } else {
+        } else if stage == Some(Stage::Preparing) {
             self.begin_end(victim, EndCause::Suspended, reason, now, out);
         }
     }
@@ -301,6 +308,9 @@ impl Core {
         now: Now,
     ) -> Option<Plan> {
         let job = self.jobs.get(&id)?;
+        if job.spec.role.is_some() {
+            return self.plan_roles(job, occupants, besides, now);
+        }
         let plans = self.spans(job, now).into_iter().filter_map(|(mut avoid, span)| {
             avoid.extend(besides);
             self.plan_within(job, occupants, avoid, span, standbys)
@@ -317,11 +327,11 @@ impl Core {
         standbys: usize,
     ) -> Option<Plan> {
         let each = job.spec.request();
-        if !job.spec.whole() {
+        if !job.spec.is_gang() {
             return self.plan_room(job, &each, occupants, &avoid);
         }
         let reach = Kept::Claimed;
-        let mut places = self.capacity.idle_places(&job.spec.group, &each, reach, &avoid);
+        let mut places = self.capacity.places(&job.spec, &each, reach, &avoid);
         // Whether a head holds them already decides nothing.
         places.values_mut().for_each(|nodes| nodes.sort_unstable());
         let zones = self.capacity.large_enough(&job.spec.group, &each);
@@ -354,7 +364,7 @@ impl Core {
             };
             let mut free = want;
             while free <= want + standbys {
-                let (plan, freed) = self.plan_gang(free, &idle, occupants, prize)?;
+                let (plan, freed) = self.plan_gang(&job.spec, free, &idle, occupants, prize)?;
                 match standbys.saturating_sub(stand_by(&plan, freed)) {
                     0 => return Some(plan),
                     missing => free += missing,
@@ -384,7 +394,7 @@ impl Core {
     ) -> Prize {
         let Some(owner) = self.jobs.get(&occupant.job) else { return Prize::default() };
         let seats = owner.attempt().into_iter().flat_map(|a| a.seats_held());
-        let mut prize = Prize { whole: owner.spec.whole(), ..Prize::default() };
+        let mut prize = Prize { whole: true, ..Prize::default() };
         prize.nodes.reserve(seats.size_hint().1.unwrap_or(0));
         // Ranks are ordered by place: what holds for one node mostly holds for the next, and the nodes of a zone
         // follow each other. Comparing the names for each would be a fifth of all that large sites cost.
@@ -401,7 +411,9 @@ impl Core {
                 _ => zones.keys().position(|z| *z == s.site.zone),
             };
             last = Some((s, fits, zone));
-            let Some(zone) = zone.filter(|_| fits && !s.strays) else { continue };
+            let has_room = !job.spec.whole() && each.fits(&s.free);
+            let Some(zone) = zone.filter(|_| fits && !s.strays && !has_room) else { continue };
+            prize.whole &= s.free.slots + seat.amount.slots >= s.kind.full.slots;
             prize.nodes.push(seat.node);
             match prize.zones.last_mut().filter(|(z, _)| *z == zone) {
                 Some((_, end)) => *end += 1,
@@ -411,9 +423,10 @@ impl Core {
         prize
     }
 
-    /// The cheapest way to `free` idle nodes, and how many there are then.
+    /// The cheapest way to `free` nodes with room for a gang, and how many there are then.
     fn plan_gang<'a>(
         &self,
+        spec: &JobSpec,
         free: usize,
         idle: &[NodeId],
         occupants: &[Occupant],
@@ -421,8 +434,14 @@ impl Core {
     ) -> Option<(Plan, usize)> {
         let need = free.saturating_sub(idle.len());
         let mut chosen: Vec<(&Occupant, bool, &[NodeId])> = Vec::new();
-        // Shared nodes are free when the last of their jobs has left.
-        let mut left: BTreeMap<NodeId, usize> = BTreeMap::new();
+        // The chosen jobs that share nodes, and those of their nodes that have room without them.
+        let (mut leaving, mut cleared) = (BTreeSet::new(), BTreeSet::new());
+        let has_room = |node: &NodeId, leaving: &BTreeSet<JobId>| {
+            self.nodes.get(node).is_some_and(|node| match spec.whole() {
+                true => node.jobs().all(|job| leaving.contains(&job)),
+                false => spec.request().fits(&node.free_without(|job| leaving.contains(&job))),
+            })
+        };
         let mut freed = 0;
         for (i, occupant) in occupants.iter().enumerate() {
             if freed >= need {
@@ -432,13 +451,13 @@ impl Core {
             if nodes.is_empty() {
                 continue;
             }
-            for node in nodes.iter().filter(|_| !whole) {
-                let jobs =
-                    left.entry(*node).or_insert_with(|| self.nodes.get(node).map_or(0, |n| n.seats.len()));
-                *jobs = jobs.saturating_sub(1);
-                freed += usize::from(*jobs == 0);
+            if whole {
+                freed += nodes.len();
+            } else {
+                leaving.insert(occupant.job);
+                freed +=
+                    nodes.iter().filter(|node| has_room(node, &leaving) && cleared.insert(**node)).count();
             }
-            freed += if whole { nodes.len() } else { 0 };
             chosen.push((occupant, whole, nodes));
         }
         if freed < need {
@@ -450,30 +469,32 @@ impl Core {
             && chosen.iter().all(|(occupant, ..)| occupant.grip != Grip::Loose)
             && chosen.iter().any(|(occupant, ..)| occupant.grip == Grip::Firm);
         if busy_first {
-            chosen.retain(|(_, whole, nodes)| *whole || nodes.iter().any(|n| left.get(n) == Some(&0)));
+            chosen.retain(|(_, whole, nodes)| *whole || nodes.iter().any(|n| cleared.contains(n)));
         }
         // The dearest that are not needed after all stay.
         let mut i = if busy_first { 0 } else { chosen.len() };
         while i > 0 && chosen.len() <= TRIMMED {
             i -= 1;
-            let (_, whole, nodes) = &chosen[i];
-            let lost = nodes.iter().filter(|n| *whole || left.get(n) == Some(&0)).count();
-            if freed - lost >= need {
-                for node in nodes.iter().filter(|_| !whole) {
-                    *left.entry(*node).or_default() += 1;
-                }
-                freed -= lost;
+            let (occupant, whole, nodes) = chosen[i];
+            leaving.remove(&occupant.job);
+            let is_lost = |n: &&NodeId| whole || (cleared.contains(*n) && !has_room(n, &leaving));
+            let lost = Vec::from_iter(nodes.iter().filter(is_lost));
+            if freed - lost.len() >= need {
+                freed -= lost.len();
+                lost.into_iter().for_each(|node| _ = cleared.remove(node));
                 chosen.remove(i);
+            } else {
+                leaving.insert(occupant.job);
             }
         }
         let theirs = chosen
             .iter()
-            .flat_map(|(_, whole, nodes)| nodes.iter().filter(|n| *whole || left.get(n) == Some(&0)));
+            .flat_map(|(_, whole, nodes)| nodes.iter().filter(|n| *whole || cleared.contains(*n)));
         let (before, after): (&[NodeId], &[NodeId]) = if busy_first { (&[], idle) } else { (idle, &[]) };
         let nodes = before.iter().chain(theirs).chain(after).copied();
         // A shared node is named by each of its jobs.
         let mut seen = BTreeSet::new();
-        let nodes = nodes.filter(|n| left.is_empty() || seen.insert(*n)).take(free).collect();
+        let nodes = nodes.filter(|n| cleared.is_empty() || seen.insert(*n)).take(free).collect();
         Some((Plan { nodes, occupants: chosen.into_iter().map(|(o, ..)| o.clone()).collect() }, freed))
     }
 
@@ -485,30 +506,33 @@ impl Core {
         occupants: &[Occupant],
         avoid: &BTreeSet<NodeId>,
     ) -> Option<Plan> {
-        let mut leaving: BTreeMap<NodeId, (Amount, Vec<(Occupant, Amount)>)> = BTreeMap::new();
+        let mut leaving: BTreeMap<NodeId, Vec<&Occupant>> = BTreeMap::new();
         for occupant in occupants {
             let Some(attempt) = self.jobs.get(&occupant.job).and_then(Job::attempt) else { continue };
             for seat in attempt.seats_held().filter(|s| !avoid.contains(&s.node)) {
-                let Some(standing) = self.capacity.standing(seat.node) else { continue };
-                let fits = each.fits(&standing.kind.full) && standing.kind.group == job.spec.group;
-                if !fits || standing.strays {
-                    continue;
-                }
-                let (free, jobs) = leaving.entry(seat.node).or_insert_with(|| (standing.free, Vec::new()));
-                *free = free.plus(&seat.amount);
-                jobs.push((occupant.clone(), seat.amount));
-                if each.fits(free) {
+                let is_suitable = |s: &Standing| each.fits(&s.kind.full) && s.kind.group == job.spec.group;
+                let node = self
+                    .nodes
+                    .get(&seat.node)
+                    .filter(|_| self.capacity.standing(seat.node).is_some_and(is_suitable));
+                let Some(node) = node else { continue };
+                let fits = |jobs: &[&Occupant]| {
+                    each.fits(&node.free_without(|job| jobs.iter().any(|o| o.job == job)))
+                };
+                let jobs = leaving.entry(seat.node).or_default();
+                jobs.push(occupant);
+                if fits(jobs) {
                     // The dearest that are not needed after all stay.
-                    let (mut free, mut jobs) = (*free, std::mem::take(jobs));
                     for i in (0..jobs.len()).rev() {
-                        let without = free.minus(&jobs[i].1);
-                        if each.fits(&without) {
-                            free = without;
-                            jobs.remove(i);
+                        let spared = jobs.remove(i);
+                        if !fits(jobs) {
+                            jobs.insert(i, spared);
                         }
                     }
-                    let occupants = jobs.into_iter().map(|(o, _)| o).collect();
-                    return Some(Plan { nodes: [seat.node].into(), occupants });
+                    return Some(Plan {
+                        nodes: [seat.node].into(),
+                        occupants: jobs.drain(..).cloned().collect(),
+                    });
                 }
             }
         }

@@ -46,6 +46,7 @@ impl Core {
     /// another turns out to have an external fault: ranks notice that a peer is gone long before the scheduler does.
     pub(crate) fn begin_end(&mut self, id: JobId, cause: EndCause, reason: String, now: Now, out: &mut Out) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
+        let passed_on = job.spec.role.as_ref().map(|role| format!("role {}: {reason}", role.name));
         let grace = Duration::from_millis(job.spec.grace_ms.into());
         let Some(attempt) = job.attempts.last_mut() else { return };
         if matches!(attempt.stage, Stage::Preparing | Stage::Running | Stage::Suspending) {
@@ -81,6 +82,9 @@ impl Core {
             job.version += 1;
             out.dirty_jobs.insert(id);
         }
+        if let Some(reason) = passed_on {
+            self.end_with_role(id, cause, reason, now, out);
+        }
         self.end_if_over(id, now, out);
     }
 
@@ -89,6 +93,9 @@ impl Core {
         let forget_requeue = planted!(self, RequeueForgotten);
         let forget_stop = planted!(self, StopForgottenOnRestart);
         let retry_same_step = planted!(self, SameStepRetried);
+        if self.has_live_roles(id) {
+            return;
+        }
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let Some(attempt) = job.attempts.last_mut() else { return };
         if attempt.stage != Stage::Ending || !attempt.is_over() {
@@ -105,6 +112,9 @@ impl Core {
         out.notes.push((id, epoch, format!("attempt {} ended: {}", epoch.0, attempt.end_reason)));
         out.dirty_jobs.insert(id);
         let cause = attempt.cause.unwrap_or(EndCause::RankFailed);
+        if job.spec.is_side_role() {
+            return self.side_role_ended(id, cause, now, out);
+        }
         let evidence = attempt.end_reason.clone();
         let was_asked = attempt.suspend.is_some();
         let has_run = attempt.running_unix_ms > 0;
@@ -236,6 +246,7 @@ impl Core {
         out.dirty_jobs.insert(id);
         self.settle(id);
         self.leave_line(id);
+        self.finish_side_roles(id, state, now, out);
     }
 
     /// Drops the job from the active ones when nothing of it is left on any node.

@@ -11,31 +11,37 @@ use firefly_types::JobId;
 pub const SKIPPED: u64 = 1_000;
 
 impl Core {
+    /// The jobs of one submission, which are kept and removed together.
+    fn unit(&self, first: JobId) -> impl Iterator<Item = &Job> {
+        self.members(first).flat_map(|job| self.roles(job))
+    }
+
     /// Records a job that has ended or was restored as ended. An array becomes removable when its
     /// last job ends.
     pub(crate) fn note_finished(&mut self, id: JobId) {
         let Some(job) = self.jobs.get(&id) else { return };
-        let (user, first) = (job.spec.user.clone(), job.array_or_id());
+        let (user, first) = (job.spec.user.clone(), job.submission());
         if let Some(ended) = self.ended(first) {
-            self.finished.insert(&user, ended, first, self.jobs.footprint(self.members(first)));
+            self.finished.insert(&user, ended, first, self.jobs.footprint(self.unit(first)));
         }
     }
 
     /// Takes a finished job, or its array, off the list of removable jobs. Call it before the job is reopened.
     pub(crate) fn note_reopened(&mut self, id: JobId) {
         let Some(job) = self.jobs.get(&id) else { return };
-        let (user, first) = (job.spec.user.clone(), job.array_or_id());
+        let (user, first) = (job.spec.user.clone(), job.submission());
         if let Some(ended) = self.ended(first) {
-            self.finished.remove(&user, ended, first, self.jobs.footprint(self.members(first)));
+            self.finished.remove(&user, ended, first, self.jobs.footprint(self.unit(first)));
         }
     }
 
     /// The end time of an array or a single job. `None` if any job is unfinished.
     pub(crate) fn ended(&self, first: JobId) -> Option<u64> {
-        if self.any_member(first, |j| !j.state.is_final()) {
+        let is_unfinished = |job: &Job| self.roles(job).any(|role| !role.state.is_final());
+        if self.any_member(first, is_unfinished) {
             return None;
         }
-        self.members(first).map(|j| j.ended_unix_ms).max()
+        self.unit(first).map(|j| j.ended_unix_ms).max()
     }
 
     /// Rechecks every user, because the limit may have been lowered.
@@ -92,12 +98,12 @@ impl Core {
     /// Whether a finished job still occupies slots, because some ranks are not confirmed to have
     /// ended.
     fn is_held(&self, first: JobId) -> bool {
-        self.members(first).any(|j| self.active.contains(&j.id))
+        self.unit(first).any(|j| self.active.contains(&j.id))
     }
 
     fn remove_finished(&mut self, (ended, first): (u64, JobId), out: &mut Out) {
-        let ids: Vec<JobId> = self.members(first).map(|j| j.id).collect();
-        let size = self.jobs.footprint(self.members(first));
+        let ids: Vec<JobId> = self.unit(first).map(|j| j.id).collect();
+        let size = self.jobs.footprint(self.unit(first));
         let mut owner = String::new();
         for id in &ids {
             if let Some(job) = self.jobs.remove(id) {
@@ -115,7 +121,7 @@ impl Core {
 
 /// Checks that the job's state agrees with the index of finished jobs.
 pub(crate) fn check(core: &Core, job: &Job) -> Result<(), String> {
-    let first = job.array_or_id();
+    let first = job.submission();
     if first != job.id {
         // Check each array only once, or the check would be quadratic.
         return Ok(());

@@ -1,6 +1,5 @@
 //! What ranks hold of nodes until they are over: the books of node, user, quota and array.
 
-use crate::amount::Usage;
 use crate::job::{Job, RankState, Seat};
 use crate::quota::{Held, held_by_seat};
 use crate::rank_key::RankKey;
@@ -11,10 +10,9 @@ use firefly_types::JobId;
 impl Job {
     /// What it holds against its quota now.
     pub(crate) fn entitled_held(&self) -> Held {
-        let whole = self.spec.whole();
         let attempt = self.attempt().filter(|a| a.opportunistic.is_none());
         let seats = attempt.into_iter().flat_map(|a| a.seats_held());
-        seats.fold(Held::default(), |sum, s| sum.plus(held_by_seat(&s.amount, whole)))
+        seats.fold(Held::default(), |sum, s| sum.plus(held_by_seat(&s.amount, &self.spec)))
     }
 }
 
@@ -31,10 +29,7 @@ impl Core {
         if over {
             let each = (attempt.ranks.len() / attempt.seats.len().max(1)).max(1);
             let seat = key.rank.0 as usize / each;
-            let slots = attempt.ranks.get(attempt.ranks_of_seat(seat)).unwrap_or_default();
-            if slots.iter().all(|r| !r.state.occupies()) {
-                self.return_seat(key.job, seat, now);
-            }
+            self.return_if_idle(key.job, seat, now);
             self.unsaved.insert(key.job);
         }
         if proven {
@@ -45,12 +40,27 @@ impl Core {
         }
     }
 
+    /// Returns the seats that a role has kept until the end of its attempt.
+    pub(crate) fn return_idle_seats(&mut self, id: JobId, now: Now) {
+        for seat in 0..self.jobs.get(&id).and_then(Job::attempt).map_or(0, |attempt| attempt.seats.len()) {
+            self.return_if_idle(id, seat, now);
+        }
+    }
+
+    fn return_if_idle(&mut self, id: JobId, seat: usize, now: Now) {
+        let attempt =
+            self.jobs.get(&id).and_then(|job| job.attempt().filter(|attempt| !job.keeps_seats(attempt)));
+        let slots = attempt.and_then(|attempt| attempt.ranks.get(attempt.ranks_of_seat(seat)));
+        if slots.is_some_and(|slots| slots.iter().all(|r| !r.state.occupies())) {
+            self.return_seat(id, seat, now);
+        }
+    }
+
     /// A node of a gang is free again: the books of node, user and quota say so at once.
     fn return_seat(&mut self, id: JobId, index: usize, now: Now) {
         let (leak, miss) = (planted!(self, SeatLeaked), planted!(self, IndexMissesRelease));
         let twice = planted!(self, SeatReturnedTwice);
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        let whole = job.spec.whole();
         let owner = crate::quota::Owner::of(job);
         let Some(attempt) = job.attempts.last_mut() else { return };
         let started = attempt.started_unix_ms;
@@ -58,26 +68,26 @@ impl Core {
         let Some(seat) = attempt.seats.get_mut(index).filter(|s| s.returned_unix_ms == 0) else { return };
         // A clock that was set back charges nothing.
         seat.returned_unix_ms = now.unix_ms.max(started).max(1);
-        let Seat { node, amount, milli, gpus, returned_unix_ms, .. } = seat.clone();
+        let seat @ Seat { node, amount, milli, returned_unix_ms, .. } = seat.clone();
         let group = job.spec.group.clone();
         attempt.tally.seats -= 1;
         attempt.tally.milli -= milli;
         let last = attempt.tally.seats == 0;
         self.growing.remove(&id);
         for _ in 0..=u32::from(twice) {
-            job.days.charge(started, returned_unix_ms, |ms| Usage::of(&amount, whole, ms));
+            job.days.charge(started, returned_unix_ms, |ms| seat.usage(&job.spec, ms));
         }
         if let Some(user) = self.users.known(&owner.user) {
             self.users.give_back(user, milli, now.mono);
         }
         let mut anew = false;
         if entitled {
-            self.ledger.release(&owner, held_by_seat(&amount, whole));
+            self.ledger.release(&owner, held_by_seat(&amount, &job.spec));
             // One who goes first may have waited for the quota.
             anew = self.limits.of(&owner).is_some();
         }
         if !leak && let Some(node) = self.nodes.get_mut(&node) {
-            node.give_back(id, gpus);
+            node.give_back(id);
         }
         if let Some(head) = self.nodes.get(&node).and_then(|n| n.held_for) {
             self.vacated(&group, head, id);

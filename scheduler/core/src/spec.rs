@@ -1,6 +1,6 @@
 //! What a user asks for, and the limits on it.
 
-use crate::amount::{Amount, MOST_GPUS};
+use crate::amount::{Amount, MOST_GPUS, WHOLE_GPU};
 use crate::fault_actions::{
     HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction, NODE_LOSS_ACTIONS, NodeLossAction,
     validate_fault_timeout,
@@ -10,6 +10,7 @@ use crate::node::Node;
 use crate::policy::Policy;
 use crate::previous_release::{INVALID_PINS, UNKNOWN_ENTRYPOINT};
 use crate::refusal::Refusal;
+use crate::role::Role;
 use firefly_types::JobId;
 use firefly_types::text::is_invisible;
 use serde::{Deserialize, Serialize};
@@ -135,9 +136,14 @@ pub struct JobSpec {
     pub grace_ms: u32,
     /// Pool of nodes of one kind. Nodes without a group form the pool of the empty name.
     pub group: String,
-    /// Accelerators on each node. Only jobs on one shared node ask for parts: gangs and exclusive
-    /// jobs get whole nodes, and these are least demands on each.
+    /// All groups that it accepts, if they are several. `group` is the one in which it waits or has started.
+    #[serde(skip_serializing_if = "is_default")]
+    pub groups: Vec<String>,
+    /// Accelerators on each node. For a job on whole nodes, this and the other amounts are least demands.
     pub gpus_per_node: u32,
+    /// Thousandths of one GPU on each node, instead of whole ones.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gpu_share: u32,
     /// What its nodes must have.
     #[serde(rename = "gpu_type", skip_serializing_if = "is_default")]
     pub hardware: Hardware,
@@ -147,8 +153,17 @@ pub struct JobSpec {
     pub memory_per_node_bytes: u64,
     /// Size of a `/tmp` that the job has for itself on each node; 0: it asks for none.
     pub tmp_per_node_bytes: u64,
-    /// A whole node for a job of one node. Gangs always take whole nodes.
+    /// It takes whole nodes.
     pub exclusive: bool,
+    /// A job on several nodes gets only what it requests of them; see [`crate::Core::shares_nodes`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_shared: bool,
+    /// Its place in a job with roles.
+    #[serde(skip_serializing_if = "is_default")]
+    pub role: Option<Role>,
+    /// Only in a submission: the roles besides this one, which is the main role.
+    #[serde(skip_serializing_if = "is_default")]
+    pub roles: Vec<JobSpec>,
     /// The job takes part in the suspend handshake: it saves when asked and goes on from there.
     pub suspendable: bool,
     /// Milliseconds it may take to save when suspended; 0: the site's default.
@@ -343,6 +358,7 @@ impl JobSpec {
             cores: self.cores_per_node,
             memory_bytes: self.memory_per_node_bytes,
             tmp_bytes: self.tmp_per_node_bytes,
+            gpu_share: self.gpu_share,
         }
     }
 
@@ -363,16 +379,29 @@ impl JobSpec {
             && !among(&self.without_nodes)
             && self.hardware.missing_on(&node.record.info).is_none()
             && (self.container.is_none() || node.record.info.can_run_images)
+            && !(self.needs_current_agent() && node.record.info.is_outdated)
+    }
+
+    pub(crate) fn needs_current_agent(&self) -> bool {
+        self.role.is_some() || self.gpu_share > 0
     }
 
     /// Whether it takes whole nodes.
     pub fn whole(&self) -> bool {
-        self.largest() > 1 || self.exclusive
+        self.exclusive || (self.largest() > 1 && !self.is_shared)
+    }
+
+    /// Whether it can have several nodes, or takes a whole one.
+    pub(crate) fn is_gang(&self) -> bool {
+        self.exclusive || self.largest() > 1
     }
 
     /// Refuses what could never run, on any cluster.
     pub fn validate(&self) -> Result<(), Refusal> {
         let refuse = |what: String| Err(Refusal::Invalid(what));
+        if !self.roles.is_empty() {
+            return self.validate_roles();
+        }
         if self.command.is_empty() || self.command[0].is_empty() {
             return refuse("a job needs a command: `ff run -- python train.py`".into());
         }
@@ -503,6 +532,11 @@ impl JobSpec {
         if self.gpus_per_node > MOST_GPUS {
             return refuse(format!("{} GPUs per node exceed the limit of {MOST_GPUS}", self.gpus_per_node));
         }
+        if self.gpu_share >= WHOLE_GPU || (self.gpu_share > 0 && (self.gpus_per_node > 0 || self.whole())) {
+            return refuse(
+                "a share of a GPU must be below 1, and excludes whole GPUs and --exclusive".into(),
+            );
+        }
         if self.suspend_grace_ms > MOST_GRACE_MS {
             return refuse(format!(
                 "the suspend grace period of {} ms exceeds the limit of {MOST_GRACE_MS} ms",
@@ -574,7 +608,7 @@ pub fn is_mail_address(text: &str) -> bool {
 impl JobSpec {
     /// Whether the job waits for a user or a client, so that inactivity is normal.
     pub fn is_interactive(&self) -> bool {
-        self.terminal.is_some() || !self.ports.is_empty() || self.idle_timeout_ms > 0
+        self.terminal.is_some() || !self.ports.is_empty() || self.idle_timeout_ms > 0 || self.is_side_role()
     }
 
     /// The job's choice, or else the site's. A site restarts no job that is interactive or must not run twice.
@@ -598,7 +632,8 @@ impl JobSpec {
     /// The job's choice, or else the site's.
     pub fn idle_gpu_action(&self, policy: &Policy) -> IdleGpuAction {
         match self.on_idle_gpus.as_str() {
-            "" => policy.on_idle_gpus,
+            // A server is idle while its job trains.
+            "" if !self.is_side_role() => policy.on_idle_gpus,
             "notify" => IdleGpuAction::Notify,
             "stop" => IdleGpuAction::Stop,
             _ => IdleGpuAction::Report,
@@ -624,6 +659,13 @@ fn validate_fault_actions(spec: &JobSpec) -> Result<(), Refusal> {
         return Err(Refusal::Invalid("--on-hang restart conflicts with --no-requeue: remove one".into()));
     }
     Ok(())
+}
+
+/// Whether the name of a port or a role can become a part of a variable's name.
+pub(crate) fn is_variable_part(name: &str) -> bool {
+    name.len() <= MAX_PORT_NAME_BYTES
+        && name.starts_with(|c: char| c.is_ascii_lowercase())
+        && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_')
 }
 
 /// Checks the pins, the container, the code snapshot, the ports and the idle timeout.
@@ -661,12 +703,7 @@ fn validate_environment(spec: &JobSpec) -> Result<(), Refusal> {
             spec.snapshot
         ));
     }
-    let is_name = |name: &String| {
-        name.len() <= MAX_PORT_NAME_BYTES
-            && name.starts_with(|c: char| c.is_ascii_lowercase())
-            && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_')
-    };
-    if spec.ports.len() > MAX_PORTS || !spec.ports.iter().all(is_name) {
+    if spec.ports.len() > MAX_PORTS || !spec.ports.iter().all(|name| is_variable_part(name)) {
         return refuse(format!(
             "invalid ports: give at most {MAX_PORTS} names such as `jupyter`, each of at most {MAX_PORT_NAME_BYTES} \
              lower-case letters, digits and underscores"

@@ -26,6 +26,7 @@ impl Core {
         out: &mut Out,
     ) {
         self.queue.remove(id);
+        self.waiting.remove(&id);
         self.gathering.remove(&id);
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let epoch = AttemptEpoch(job.epoch().0 + 1);
@@ -38,16 +39,22 @@ impl Core {
             let Some(node) = self.nodes.get_mut(id_of_node) else { continue };
             let full = node.record.info.amount();
             let amount = if whole { full } else { job.spec.request() };
-            let gpus = free_gpus(node.gpus_taken, full.gpus, amount.gpus);
+            let gpus = node.choose_gpus(&amount);
             let milli = if whole { 1_000 } else { amount.milli_of(&full) };
             node.take(id, u32::try_from(index).unwrap_or(u32::MAX), amount, gpus, whole);
             zones.insert(node.record.info.place.zone.clone());
             seats.push(Seat { node: *id_of_node, amount, milli, gpus, returned_unix_ms: 0 });
-            held = held.plus(held_by_seat(&amount, whole));
+            held = held.plus(held_by_seat(&amount, &job.spec));
             self.users.take(user, milli, now.mono);
             for _ in 0..each {
                 let rank = Rank(u32::try_from(ranks.len()).unwrap_or(u32::MAX));
-                ranks.push(RankSlot { rank, node: *id_of_node, state: RankState::Assigned, pid: 0 });
+                ranks.push(RankSlot {
+                    rank,
+                    node: *id_of_node,
+                    state: RankState::Assigned,
+                    pid: 0,
+                    ports: Vec::new(),
+                });
             }
         }
         let list: Vec<String> = nodes.iter().take(64).map(NodeId::to_string).collect();
@@ -220,10 +227,4 @@ impl Core {
         self.blame(node, id, &reason, now, out);
         self.begin_end(id, EndCause::StartTimeout, reason, now, out);
     }
-}
-
-/// The lowest accelerators that nobody has.
-fn free_gpus(taken: u64, all: u32, wanted: u32) -> u64 {
-    let free = (0..all.min(u64::BITS)).filter(|i| taken & (1 << i) == 0);
-    free.take(wanted as usize).fold(0, |set, i| set | 1 << i)
 }

@@ -96,6 +96,8 @@ pub struct Core {
     pub(crate) windows: BTreeMap<u32, Maintenance>,
     /// Jobs in the queue that look whether nodes are well.
     pub(crate) validations: BTreeSet<JobId>,
+    /// Queued jobs that concern several groups; see `groups`. Some may have left the queue since.
+    pub(crate) multi_group: BTreeSet<JobId>,
     /// Nodes that were cordoned without a person, with the time.
     pub(crate) auto_cordons: VecDeque<(Nanos, NodeId)>,
     /// When both clocks were last seen to agree.
@@ -150,6 +152,8 @@ pub(crate) enum Planted {
     UserRankIgnored,
     TurnNotExchanged,
     GpuModelsMixed,
+    RolesStartApart,
+    RolesOutliveJob,
 }
 
 /// Whether a test planted this fault; always false outside tests.
@@ -237,6 +241,7 @@ impl Core {
             accounts: BTreeMap::new(),
             windows: BTreeMap::new(),
             validations: BTreeSet::new(),
+            multi_group: BTreeSet::new(),
             auto_cordons: VecDeque::new(),
             clocks: None,
             awake: BTreeMap::new(),

@@ -96,6 +96,8 @@ impl Core {
 
     /// Asks a running attempt to save and give its nodes back.
     pub(crate) fn suspend(&mut self, id: JobId, reason: String, hold: bool, now: Now, out: &mut Out) {
+        // The other roles keep running while the main one saves.
+        let id = self.main_role(id);
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let Some(attempt) = job.attempts.last_mut().filter(|a| a.stage == Stage::Running) else { return };
         reached!(self, "suspensions");

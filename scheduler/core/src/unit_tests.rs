@@ -64,7 +64,7 @@ impl Bench {
         let attempt = self.core.job(job).unwrap().attempt().unwrap();
         let node = attempt.ranks[rank as usize].node;
         let key = RankKey { job, epoch: attempt.epoch, rank: Rank(rank) };
-        let report = RankReport { key, state, pid: 7, master_port: 20_001 };
+        let report = RankReport { key, state, pid: 7, master_port: 20_001, ports: Vec::new() };
         self.step(Event::Rank { node, report, more: false })
     }
 
@@ -252,7 +252,8 @@ fn a_restarted_scheduler_adopts_what_runs() {
     b.core = Core::restore(Policy::default(), b.core.records(), b.now);
     b.core.check().unwrap();
     let key = |rank| RankKey { job, epoch: AttemptEpoch(1), rank: Rank(rank) };
-    let report = |rank, state| RankReport { key: key(rank), state, pid: 1, master_port: 0 };
+    let report =
+        |rank, state| RankReport { key: key(rank), state, pid: 1, master_port: 0, ports: Vec::new() };
     assert!(orders(&b.hello(1, 1, vec![report(0, Reported::Running)])).is_empty());
     // The start order to n2 was lost with the old scheduler.
     let d = b.hello(2, 1, vec![report(1, Reported::Prepared)]);
@@ -270,7 +271,7 @@ fn a_rank_of_an_older_attempt_is_ended_at_once() {
     b.say(job, 0, exit(1));
     b.pass(Duration::from_secs(1), &[1]);
     let key = RankKey { job, epoch: AttemptEpoch(1), rank: Rank(0) };
-    let stale = RankReport { key, state: Reported::Running, pid: 1, master_port: 0 };
+    let stale = RankReport { key, state: Reported::Running, pid: 1, master_port: 0, ports: Vec::new() };
     let d = b.step(Event::Rank { node: NodeId(1), report: stale, more: false });
     assert!(matches!(orders(&d)[..], [Order::Stop { grace: Duration::ZERO, .. }]), "{d:?}");
 }

@@ -2,7 +2,7 @@
 
 use crate::dependencies::NewDependencies;
 use crate::event::Answer;
-use crate::job::{EndCause, JobState, Stage};
+use crate::job::{EndCause, Job, JobState, Stage};
 use crate::job_update::JobUpdate;
 use crate::refusal::Refusal;
 use crate::spec::{JobSpec, Pin};
@@ -16,6 +16,9 @@ use std::time::Duration;
 impl Core {
     pub(crate) fn requeue(&mut self, id: JobId, reason: String, hold: bool, now: Now, out: &mut Out) {
         let Some(job) = self.jobs.get(&id) else { return out.refuse(Refusal::NoJob(id)) };
+        if let Err(refusal) = self.check_whole_job(id, "requeue") {
+            return out.refuse(refusal);
+        }
         let obstacle = match job.state {
             _ if job.spec.no_requeue => Some("it was submitted with --no-requeue"),
             _ if job.spec.input || job.spec.terminal.is_some() => {
@@ -68,6 +71,13 @@ impl Core {
     pub(crate) fn return_to_queue(&mut self, id: JobId, now: Now, out: &mut Out) {
         reached!(self, "requeued jobs");
         let keeps_time_used = planted!(self, RequeueKeepsTimeUsed);
+        for role in self.side_roles(id) {
+            let Some(job) = self.jobs.get_mut(&role) else { continue };
+            (job.state, job.ended_unix_ms, job.requeued) =
+                (JobState::Pending, 0, Some((job.epoch(), job.ran_ms)));
+            job.version += 1;
+            out.dirty_jobs.insert(role);
+        }
         let Some(job) = self.jobs.get_mut(&id) else { return };
         job.requeued = Some((job.epoch(), if keeps_time_used { 0 } else { job.ran_ms }));
         (job.failures, job.unstable, job.no_progress, job.recovering) = (0, 0, 0, false);
@@ -92,6 +102,7 @@ impl Core {
         now: Now,
         out: &mut Out,
     ) {
+        let id = self.main_role(id);
         let array = self.jobs.get(&id).map_or(id, |job| job.array_or_id());
         *new = update.dependencies.as_ref().map(|wanted| self.new_dependencies(array, wanted, new.take()));
         let check = new.as_ref().map_or(Ok(()), |new| new.check.clone());
@@ -111,6 +122,18 @@ impl Core {
         }
         let index = job.array.map(|(_, index)| index);
         job.version += 1;
+        for role in self.side_roles(id) {
+            let Some(job) = self.jobs.get_mut(&role) else { continue };
+            job.version += 1;
+            let mut own = JobSpec {
+                time_limit_ms: spec.time_limit_ms,
+                pins: spec.pins.clone(),
+                ..JobSpec::clone(&job.spec)
+            };
+            own.labels.extend(update.labels.clone());
+            self.jobs.set_spec(role, JobSpec { name: own.side_role_name(&spec.name), ..own });
+            out.dirty_jobs.insert(role);
+        }
         self.jobs.set_spec(id, spec);
         out.dirty_jobs.insert(id);
         if let Some(((after, _), new)) = update.dependencies.as_ref().zip(new.as_mut()) {
@@ -169,7 +192,8 @@ impl Core {
             // Otherwise a short limit would win a backfill slot, and a longer one would keep it.
             let end = if new == 0 { u64::MAX } else { now.unix_ms.saturating_add(new - old) };
             let end = end.saturating_add(job.time_limit_ms().saturating_sub(job.ran(now.mono)));
-            for node in attempt.seats_held().filter_map(|seat| self.nodes.get(&seat.node)) {
+            let seats = self.roles(job).filter_map(Job::attempt).flat_map(|attempt| attempt.seats_held());
+            for node in seats.filter_map(|seat| self.nodes.get(&seat.node)) {
                 let id = node.record.id;
                 if node.held_for.or(node.claimed_by).is_some() {
                     return refuse(&format!(

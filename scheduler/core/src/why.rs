@@ -33,6 +33,8 @@ pub enum Binding {
     Held,
     /// Another job must end first.
     Dependency(JobId),
+    /// It is a role that has exited, while this main role still runs.
+    MainRole(JobId),
     /// Ranks of its last attempt may still run.
     Unproven,
     /// The delay of a restart.
@@ -106,6 +108,8 @@ pub(crate) enum Obstacle {
     Delay,
     /// Only the snapshots of its pins are missing.
     Pins,
+    /// It starts together with this other role, which waits or stands in the queue for it.
+    Role(JobId),
 }
 
 fn external_fault_line(attempt: &Attempt) -> Option<String> {
@@ -124,6 +128,18 @@ impl Core {
     /// What keeps a pending job out of the queue.
     pub(crate) fn obstacle(&self, id: JobId, now: Now) -> Option<Obstacle> {
         let job = self.jobs.get(&id)?;
+        let own = self.own_obstacle(job, now);
+        if job.spec.role.is_none() || own.is_some() {
+            return own;
+        }
+        let is_in_the_way =
+            |other: &&Job| other.state != JobState::Pending || self.own_obstacle(other, now).is_some();
+        let other =
+            self.roles(job).find(is_in_the_way).map_or_else(|| self.queued_role(job), |other| other.id);
+        (other != id).then_some(Obstacle::Role(other))
+    }
+
+    fn own_obstacle(&self, job: &Job, now: Now) -> Option<Obstacle> {
         if job.state == JobState::Held {
             return Some(Obstacle::Held);
         }
@@ -141,7 +157,9 @@ impl Core {
         if job.not_before > now.mono {
             return Some(Obstacle::Delay);
         }
-        job.spec.pins.iter().any(|pin| !pin.is_taken()).then_some(Obstacle::Pins)
+        // The main role takes the pins of all roles.
+        (!job.spec.is_side_role() && job.spec.pins.iter().any(|pin| !pin.is_taken()))
+            .then_some(Obstacle::Pins)
     }
 
     /// The jobs that wait only for the snapshots of their pins, which [`crate::JobUpdate::pins`] gives them.
@@ -262,6 +280,22 @@ impl Core {
                 }
                 (Binding::Dependency(other), Change::End(other), None)
             }
+            Obstacle::Role(other) => match self.jobs.get(&other) {
+                Some(other) if matches!(other.state, JobState::Pending | JobState::Held) => {
+                    lines.push(format!(
+                        "it starts together with the role {} ({})",
+                        other.role_name(),
+                        other.id
+                    ));
+                    let theirs = self.explain_pending(other, now);
+                    lines.extend(theirs.lines);
+                    (theirs.binding, theirs.change, theirs.latest)
+                }
+                _ => {
+                    lines.push(format!("this role runs again only if all of {} restarts", job.main_role()));
+                    (Binding::MainRole(job.main_role()), Change::None, None)
+                }
+            },
             Obstacle::Pins => {
                 lines.push(
                     "it waits until fs3 has taken its pinned snapshots; if this lasts, see `ff status`"
@@ -327,8 +361,17 @@ impl Core {
         let id = job.id;
         let ahead = self.ahead_of(job);
         let is_head = self.reservations.get(&job.spec.group).is_some_and(|r| r.job == id);
-        match self.choose(job, false, if is_head { Kept::Claimed } else { Kept::Open }, now) {
-            Ok(_) => match ahead {
+        let kept = if is_head { Kept::Claimed } else { Kept::Open };
+        let choice = match job.spec.role {
+            Some(_) => self.own_limits(job, false).and_then(|()| self.explain_roles(job, kept, now, lines)),
+            None => self.choose(job, false, kept, now).map(drop),
+        };
+        match choice {
+            Err(Block::TooLarge) if job.spec.role.is_some() => {
+                lines.push("its roles do not fit together on the nodes that are ready now".into());
+                (Binding::TooFewNodes, Change::Wait, None)
+            }
+            Ok(()) => match ahead {
                 Some(other) => {
                     let priority = self.jobs.get(&other).map_or(0, |j| j.priority);
                     lines.push(format!(
@@ -373,6 +416,20 @@ impl Core {
         }
     }
 
+    /// Describes the role that lacks room, if there is one.
+    fn explain_roles(&self, job: &Job, kept: Kept, now: Now, lines: &mut Vec<String>) -> Result<(), Block> {
+        let Err((block, role)) = self.place_roles(job, kept, now) else { return Ok(()) };
+        if let Some(role) = self.jobs.get(&role).filter(|_| matches!(block, Block::NoRoom | Block::TooLarge))
+        {
+            lines.push(format!(
+                "all roles start together, and there is no room for the role {}",
+                role.role_name()
+            ));
+            self.describe_nodes(role, now, lines);
+        }
+        Err(block)
+    }
+
     fn explain_quota(
         &self,
         job: &Job,
@@ -392,7 +449,7 @@ impl Core {
         let mates = mates.map(|j| (j.entitled_held(), j.id)).collect();
         let jobs = fewest(quota, held, crate::quota::least_held(&job.spec), mates);
         let latest = self.latest_end(&jobs, None, now);
-        if self.policy.borrow && job.spec.suspendable {
+        if self.policy.borrow && job.spec.suspendable && job.spec.role.is_none() {
             lines.push("it may also start over its quota, on idle nodes that support suspension".into());
         }
         if jobs.is_empty() {
@@ -471,7 +528,8 @@ impl Core {
         }
         let missing = missing(&zones);
         let zone = if may_cross || zones.len() < 2 { "" } else { " in one zone" };
-        let what = if each.gpus + each.cores == 0 && each.memory_bytes + each.tmp_bytes == 0 {
+        let what = if each.gpus + each.gpu_share + each.cores == 0 && each.memory_bytes + each.tmp_bytes == 0
+        {
             counted(each.slots, "slot")
         } else {
             each.to_string()
@@ -498,7 +556,9 @@ impl Core {
         now: Now,
         lines: &mut Vec<String>,
     ) -> (Binding, Change, Option<Duration>) {
-        self.describe_nodes(job, now, lines);
+        if job.spec.role.is_none() {
+            self.describe_nodes(job, now, lines);
+        }
         let is_idle = |node: &NodeId| self.nodes.get(node).is_some_and(Node::idle);
         let has_idle_nodes =
             self.reservations.get(&job.spec.group).is_some_and(|r| r.nodes.iter().any(is_idle));
@@ -596,11 +656,7 @@ impl Core {
         let (want, each, group) = (job.spec.size(), job.spec.request(), &job.spec.group);
         let ready: usize = self.capacity.in_service(group).map(|(_, nodes)| nodes).sum();
         let large: usize = self.capacity.large_enough(group, &each).values().sum();
-        let free = if job.spec.whole() {
-            self.capacity.idle(group, &each, Kept::Claimed)
-        } else {
-            self.capacity.with_room(group, &each)
-        };
+        let free = self.capacity.available(group, &each, job.spec.whole(), Kept::Claimed);
         let kind = if job.spec.whole() { "whole node" } else { "node" };
         lines.push(format!(
             "needs {} with {each} each; free nodes: {free} of {ready} ready, \
@@ -640,6 +696,9 @@ impl Core {
                         }
                         _ if job.spec.container.is_some() && !node.record.info.can_run_images => {
                             "; its agent cannot run images"
+                        }
+                        _ if job.spec.needs_current_agent() && node.record.info.is_outdated => {
+                            "; its agent needs an upgrade"
                         }
                         _ if !job.spec.wants(node) => "; excluded by the job's node list",
                         _ if closing.contains(&id) => "; its maintenance begins before this job would end",
@@ -696,6 +755,7 @@ fn fewest(
 fn shortage(wanted: &Amount, free: &Amount) -> String {
     let short = [
         (wanted.gpus > free.gpus, counted(free.gpus, "GPU")),
+        (wanted.gpu_share > free.gpu_share, format!("{} of a GPU", f64::from(free.gpu_share) / 1_000.0)),
         (wanted.cores > free.cores, counted(free.cores, "core")),
         (wanted.memory_bytes > free.memory_bytes, format!("{} of memory", ByteSize(free.memory_bytes))),
         (wanted.tmp_bytes > free.tmp_bytes, format!("{} for /tmp", ByteSize(free.tmp_bytes))),

@@ -2,7 +2,7 @@
 //! job starts.
 
 use crate::policy_tests::{bench, bench_of, firm, gang, quota};
-use crate::unit_tests::{Bench, exit};
+use crate::unit_tests::{Bench, exit, spec};
 use crate::*;
 use firefly_types::JobId;
 use std::collections::BTreeMap;
@@ -78,6 +78,13 @@ fn waits_for(binding: &Binding) -> (Bench, JobId, usize) {
             b.step(Event::Hold { job, reason: String::new() });
             b.add_node(1, "");
             (b, job, 1)
+        }
+        Binding::MainRole(_) => {
+            let mut b = bench(1, Policy::default());
+            let roles @ [_, server] = b.submit_roles(spec(1, 1, 0, 0), spec(1, 1, 0, 0));
+            b.run_roles(roles);
+            b.end(server, 0);
+            (b, server, 0)
         }
         Binding::Dependency(_) => {
             let mut b = bench(2, Policy::default());
@@ -169,6 +176,7 @@ fn the_change_that_is_named_for_each_reason_helps() {
         Binding::None,
         Binding::Held,
         Binding::Dependency(any),
+        Binding::MainRole(any),
         Binding::Unproven,
         Binding::Delay,
         Binding::Array,

@@ -34,6 +34,8 @@ export function summary(job) {
   const step = job.attempts.at(-1)?.step;
   return facts([
     ["User", job.user],
+    ["Role", job.role],
+    ["All roles", job.roles.length && withJobLinks(job.roles.join(", "))],
     ["Submitted", ago(job.submitted)],
     ["Expected start", job.state === "pending" && expectedStart(job.expected_start)],
     ["Run time", !job.members && job.run_time > 0 && [duration(job.run_time), note(job.time_limit && ` of ${duration(job.time_limit)}`)]],

@@ -3,6 +3,7 @@
 use crate::actor::View;
 use crate::auth::job_token;
 use crate::goodput::GoodputSum;
+use crate::roles;
 use crate::secrets;
 use crate::usage::LiveUsage;
 use crate::waiting::Reasons;
@@ -11,7 +12,7 @@ use firefly_types::{AttemptEpoch, ClusterSecret, ErrorKind, JobId, Rank, WireErr
 use scheduler_core::{
     After, Attempt, Binding, Change, Core, Dependency, EndCause, Exit, Explanation, Job, JobSpec, JobState,
     Maintenance, Node, NodeInfo, NodeState, Numbers, Order, Place, RankKey, RankReport, RankSlot, RankState,
-    Reported, Usage,
+    Reported, Role, Usage,
 };
 use scheduler_job::variables::CODE_CHECK;
 use std::collections::BTreeMap;
@@ -70,8 +71,9 @@ macro_rules! wishes {
             gid: $spec.gid,
             user: $spec.user.clone(),
             grace_ms: $spec.grace_ms,
-            group: $spec.group.clone(),
             gpus_per_node: $spec.gpus_per_node,
+            gpu_share: $spec.gpu_share,
+            is_shared: $spec.is_shared,
             hardware: $spec.hardware.clone().into(),
             cores_per_node: $spec.cores_per_node,
             memory_per_node_bytes: $spec.memory_per_node_bytes,
@@ -155,7 +157,9 @@ pub(crate) fn spec_from(spec: wire::JobSpec) -> JobSpec {
     let container = spec.container.map(|from| Box::new(container!(scheduler_core::Container, from)));
     let (command, env) = (spec.command, spec.env.into_iter().collect());
     let pins = spec.pins.into_iter().map(pin_from).collect();
-    wishes!(JobSpec, spec, { command, env, after, terminal, container, pins, hint_ms: spec.expected_ms, encrypted_env: BTreeMap::new(), origin: None })
+    let role = (!spec.role.is_empty()).then(|| Role { name: spec.role, ..Role::default() });
+    let (group, roles) = (spec.group, spec.roles.into_iter().map(spec_from).collect());
+    wishes!(JobSpec, spec, { group, groups: Vec::new(), role, roles, command, env, after, terminal, container, pins, hint_ms: spec.expected_ms, encrypted_env: BTreeMap::new(), origin: None })
 }
 
 /// What it names by `job` is found by whoever knows the jobs.
@@ -205,7 +209,9 @@ fn spec_to(spec: &JobSpec, core: &Core, detail: Detail) -> wire::JobSpec {
     let secret_env = spec.encrypted_env.keys().cloned().collect();
     let container = spec.container.clone().map(|from| container!(wire::Container, from));
     let pins = spec.pins.iter().map(pin_to).collect();
-    wishes!(wire::JobSpec, spec, { command, env, after, terminal, container, pins, secret_env, expected_ms: spec.hint_ms })
+    let (group, role) =
+        (spec.group.clone(), spec.role.as_ref().map(|role| role.name.clone()).unwrap_or_default());
+    wishes!(wire::JobSpec, spec, { group, role, roles: Vec::new(), command, env, after, terminal, container, pins, secret_env, expected_ms: spec.hint_ms })
 }
 
 pub(crate) fn state_to(state: JobState) -> wire::JobState {
@@ -343,9 +349,19 @@ pub(crate) fn listed_to(job: &Job, view: View<'_>, detail: Detail, reasons: &mut
     let notice = (view.core.node_loss_notice(job, view.now))
         .or_else(|| view.diagnoses.obstacle(job))
         .or_else(|| view.diagnoses.storage_wait(job.id));
+    let mut spec = spec_to(&job.spec, view.core, detail);
+    if job.attempts.is_empty() && !job.spec.groups.is_empty() {
+        spec.group = job.spec.groups.join(",");
+    }
+    let role = |role: &Job| wire::RoleStatus {
+        name: role.role_name().into(),
+        job_id: role.id.0,
+        state: state_to(role.state).into(),
+    };
     wire::Job {
         job_id: job.id.0,
-        spec: Some(spec_to(&job.spec, view.core, detail)),
+        spec: Some(spec),
+        roles: view.core.roles(job).filter(|_| job.spec.role.is_some()).map(role).collect(),
         state: state_to(job.state).into(),
         epoch: job.epoch().0,
         restarts: job.epoch().0.saturating_sub(1),
@@ -382,6 +398,7 @@ pub(crate) fn binding_to(binding: &Binding) -> &'static str {
         Binding::None => "none",
         Binding::Held => "held",
         Binding::Dependency(_) => "dependency",
+        Binding::MainRole(_) => "main-role",
         Binding::Unproven => "unproven",
         Binding::Delay => "delay",
         Binding::Array => "array",
@@ -556,6 +573,7 @@ pub(crate) fn info_from(hello: &wire::AgentHello) -> NodeInfo {
         can_run_images: hello.can_run_images,
         has_fencing: hello.has_fencing,
         has_check_requests: hello.has_check_requests,
+        is_outdated: !hello.has_roles,
         machine: hello.machine.clone(),
     }
 }
@@ -622,7 +640,8 @@ pub(crate) fn report_from(report: wire::RankReport) -> Option<(RankReport, Said)
     let key =
         RankKey { job: JobId(report.job_id), epoch: AttemptEpoch(report.epoch), rank: Rank(report.rank) };
     let master_port = u16::try_from(report.master_port).unwrap_or(0);
-    Some((RankReport { key, state, pid: report.pid, master_port }, said))
+    let ports = report.ports.iter().map(|port| u16::try_from(*port).unwrap_or(0)).collect();
+    Some((RankReport { key, state, pid: report.pid, master_port, ports }, said))
 }
 
 /// An order as the agent gets it; `None` if what it is about is gone by now.
@@ -681,6 +700,7 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
                 time_left_ms: job.unused_limit_ms(),
                 submitted_unix_ms: job.submitted_unix_ms,
                 job_token: job_token(job, secret).unwrap_or_default(),
+                earlier_ports: roles::earlier_ports(job, rank),
             })
         }
         Order::Start { master, master_port, .. } => Wire::Start(wire::StartRank {
@@ -690,6 +710,7 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
             master_address: core.node(master)?.record.info.address.clone(),
             master_port: master_port.into(),
             hosts: core.job(job).filter(|j| j.spec.slurm).map(|j| hosts(j, core)).unwrap_or_default(),
+            role_variables: core.job(job).map(|job| roles::variables(job, core)).unwrap_or_default(),
         }),
         Order::Suspend { grace, .. } => {
             let suspend = core.job(job)?.attempt().and_then(|a| a.suspend.as_ref());
@@ -876,6 +897,10 @@ mod tests {
             }),
             ports: vec!["p".into()],
             idle_timeout_ms: 28,
+            role: "t".into(),
+            roles: Vec::new(),
+            gpu_share: 45,
+            is_shared: true,
             on_hang: "restart".into(),
             on_node_loss: "fence".into(),
             max_same_step_failures: 43,

@@ -283,7 +283,7 @@ mod tests {
         let key = RankKey { job: JobId(1), epoch: AttemptEpoch(1), rank: Rank(0) };
         let failed = Exit { code: Some(3), ..Exit::default() };
         for state in [Reported::Prepared, Reported::Running, Reported::Exited(failed)] {
-            let report = RankReport { key, state, pid: 7, master_port: 20_000 };
+            let report = RankReport { key, state, pid: 7, master_port: 20_000, ports: Vec::new() };
             day.push(Event::Rank { node, report, more: false });
         }
         day.extend([Event::Beat { node }, Event::Tick, Event::Beat { node }, Event::Tick]);

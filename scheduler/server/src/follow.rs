@@ -2,11 +2,13 @@
 
 use crate::actor::{Handle, View};
 use crate::arrays::poll_interval;
+use crate::auth::Caller;
 use crate::convert;
 use crate::logs::{Cursor, JobLog, JobLogs};
+use crate::select::Selection;
 use firefly_proto::scheduler as wire;
 use firefly_types::{ErrorKind, JobId};
-use scheduler_core::RankState;
+use scheduler_core::{Core, Job, RankState};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +25,32 @@ fn disk(error: &std::io::Error) -> Status {
     convert::status(ErrorKind::Unavailable, format!("cannot read the job's log: {error}"))
 }
 
-/// A reader of the logs of one job, or of several jobs of an array.
+/// A job whose log is read. If there are several, each has its array index or its role.
+pub(crate) struct Source {
+    id: JobId,
+    number: Option<u32>,
+    role: String,
+}
+
+/// The logs that a request names. A job with roles has those of all its roles, unless the request selects one.
+pub(crate) fn sources(core: &Core, wanted: &str, caller: &Caller) -> Result<Vec<Source>, Status> {
+    let selected = Selection::find(core, wanted, caller)?;
+    let jobs = selected.jobs().iter().filter_map(|id| core.job(*id));
+    let is_array = matches!(selected, Selection::Of { .. });
+    let source = |job: &Job| Source {
+        id: job.id,
+        number: job.array.filter(|_| is_array).map(|(_, number)| number),
+        role: String::new(),
+    };
+    Ok(match jobs.clone().next().filter(|job| job.spec.role.is_some() && !job.spec.is_side_role()) {
+        Some(main) if Selection::role(core, wanted, caller).is_none() => {
+            core.roles(main).map(|role| Source { role: role.role_name().into(), ..source(role) }).collect()
+        }
+        _ => jobs.map(source).collect(),
+    })
+}
+
+/// A reader of the logs of one job, or of several.
 pub(crate) struct Follow {
     actor: Handle,
     parts: Vec<Part>,
@@ -33,9 +60,7 @@ pub(crate) struct Follow {
 
 /// One job's log and the read position in it.
 struct Part {
-    id: JobId,
-    /// The array index, if several logs are read.
-    number: Option<u32>,
+    source: Source,
     log: Arc<JobLog>,
     changed: watch::Receiver<u64>,
     cursor: Cursor,
@@ -52,18 +77,17 @@ impl Part {
 }
 
 impl Follow {
-    /// `jobs` includes each job's array index if several logs are read.
     pub(crate) fn new(
         actor: Handle,
         logs: &JobLogs,
-        jobs: Vec<(JobId, Option<u32>)>,
+        jobs: Vec<Source>,
         request: wire::LogsRequest,
         flow: mpsc::Sender<Result<wire::LogChunk, Status>>,
     ) -> Result<Self, Status> {
         let mut parts = Vec::new();
-        for (id, number) in jobs {
-            let log = logs.job(id).map_err(|e| disk(&e))?;
-            parts.push(Part { id, number, changed: log.subscribe(), log, cursor: Cursor::default() });
+        for source in jobs {
+            let log = logs.job(source.id).map_err(|e| disk(&e))?;
+            parts.push(Part { source, changed: log.subscribe(), log, cursor: Cursor::default() });
         }
         Ok(Self { actor, parts, request, flow })
     }
@@ -125,7 +149,8 @@ impl Follow {
 
     /// Returns false if the client has disconnected.
     async fn send(&self, part: usize, chunk: wire::LogChunk) -> bool {
-        let chunk = wire::LogChunk { array_index: self.parts[part].number, ..chunk };
+        let Source { number, role, .. } = &self.parts[part].source;
+        let chunk = wire::LogChunk { array_index: *number, role: role.clone(), ..chunk };
         self.flow.send(Ok(chunk)).await.is_ok()
     }
 
@@ -165,7 +190,7 @@ impl Follow {
 
     /// Whether the jobs have ended and all of their output has arrived.
     async fn is_done(&self, ended: &mut Option<tokio::time::Instant>) -> Result<bool, Status> {
-        let ids: Vec<JobId> = self.parts.iter().map(|part| part.id).collect();
+        let ids: Vec<JobId> = self.parts.iter().map(|part| part.source.id).collect();
         let state = |view: View<'_>, id: &JobId| {
             // A job that is no longer kept ended long ago.
             let Some(job) = view.core.job(*id) else { return Some(Vec::new()) };

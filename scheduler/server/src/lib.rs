@@ -52,6 +52,7 @@ mod progress;
 mod refused_copies;
 mod relay;
 mod results;
+mod roles;
 mod secrets;
 mod select;
 mod server;

@@ -51,6 +51,9 @@ fn public_fields(job: wire::Job) -> wire::Job {
         priority: spec.priority,
         group: spec.group,
         gpus_per_node: spec.gpus_per_node,
+        gpu_share: spec.gpu_share,
+        is_shared: spec.is_shared,
+        role: spec.role,
         hardware: spec.hardware,
         cores_per_node: spec.cores_per_node,
         memory_per_node_bytes: spec.memory_per_node_bytes,
@@ -98,6 +101,7 @@ fn public_fields(job: wire::Job) -> wire::Job {
         array_job_id: job.array_job_id,
         array_index: job.array_index,
         parts: job.parts,
+        roles: job.roles,
         requeued_epoch: job.requeued_epoch,
         redacted: true,
         ..wire::Job::default()

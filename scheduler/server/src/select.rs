@@ -33,7 +33,8 @@ impl Selection {
     }
 
     fn any(core: &Core, wanted: &str, caller: &Caller) -> Result<Self, Status> {
-        if let Some(found) = Self::named(core, wanted, caller) {
+        let role = Self::role(core, wanted, caller).map(Self::One);
+        if let Some(found) = role.or_else(|| Self::named(core, wanted, caller)) {
             return Ok(found);
         }
         let nothing = || {
@@ -66,6 +67,17 @@ impl Selection {
             [id] => Ok(Self::One(id)),
             ref some => Ok(Self::Of { array: jobs[0].array_or_id(), jobs: some.into() }),
         }
+    }
+
+    /// The role that `JOB+ROLE` selects, by its name or, as in Slurm, by its position.
+    pub(crate) fn role(core: &Core, wanted: &str, caller: &Caller) -> Option<JobId> {
+        let (job, role) = wanted.rsplit_once('+')?;
+        let job = core
+            .job(*Self::named(core, job, caller)?.jobs().first()?)
+            .filter(|job| job.spec.role.is_some())?;
+        let is_meant =
+            |(index, other): &(usize, &Job)| other.role_name() == role || role.parse() == Ok(*index);
+        core.roles(job).enumerate().find(is_meant).map(|(_, role)| role.id)
     }
 
     fn named(core: &Core, wanted: &str, caller: &Caller) -> Option<Self> {

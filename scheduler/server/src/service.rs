@@ -5,7 +5,7 @@ use crate::actor::{Command, Handle, View};
 use crate::arrays::{self, selected_to};
 use crate::auth::{AuditEntry, Caller, Gate, Kind, New, Role, TokenRequest, fresh};
 use crate::convert::{self, Detail, listed_to, nodes_to, window_to};
-use crate::follow::Follow;
+use crate::follow::{self, Follow};
 use crate::forecast::{self, Forecasts};
 use crate::health::{self, HealthSource};
 use crate::input::{Feed, Inputs};
@@ -241,6 +241,13 @@ impl Scheduler for Service {
                 Err(convert::status(ErrorKind::Internal, "internal error: the submission returned no job id"))
             }
         }
+    }
+
+    async fn submit_job(
+        &self,
+        request: Request<wire::SubmitRequest>,
+    ) -> Result<Response<wire::SubmitReply>, Status> {
+        self.submit(request).await
     }
 
     async fn check_job(
@@ -565,13 +572,7 @@ impl Scheduler for Service {
         let request = request.into_inner();
         let wanted = request.job.clone();
         let asks = caller.clone();
-        let find = move |view: View<'_>| {
-            let selected = Selection::find(view.core, &wanted, &asks)?;
-            let several = matches!(selected, Selection::Of { .. });
-            let number =
-                |id: JobId| view.core.job(id).and_then(|j| j.array).filter(|_| several).map(|(_, n)| n);
-            Ok::<_, Status>(selected.jobs().iter().map(|id| (*id, number(*id))).collect::<Vec<_>>())
-        };
+        let find = move |view: View<'_>| follow::sources(view.core, &wanted, &asks);
         let jobs = self.actor.query(find).await??;
         let (flow, stream) = mpsc::channel(256);
         let mut follow = Follow::new(self.actor.clone(), &self.logs, jobs, request, flow.clone())?;

@@ -25,9 +25,33 @@ impl Submission {
         core: &Core,
         secret: &ClusterSecret,
     ) -> Result<Self, Status> {
-        let invalid = |what: &str| status(ErrorKind::InvalidArgument, what);
         let mut wanted = request.spec.ok_or_else(|| invalid("the request has no job specification"))?;
-        let key = set_owner(&mut wanted, request.idempotency_key, caller)?;
+        let roles = std::mem::take(&mut wanted.roles);
+        let mut submission = Self::of_one(wanted, request.idempotency_key, caller, core, secret)?;
+        for role in roles {
+            // Its secrets are encrypted for its user, so that is set before the core copies it from the main role.
+            let (name, role) =
+                (role.role.clone(), wire::JobSpec { user: submission.spec.user.clone(), ..role });
+            let named = |error: Status| {
+                let kind = firefly_proto::status::from_status(&error).kind;
+                status(kind, format!("invalid role {name:?}: {}", error.message()))
+            };
+            submission
+                .spec
+                .roles
+                .push(Self::of_one(role, String::new(), caller, core, secret).map_err(named)?.spec);
+        }
+        Ok(submission)
+    }
+
+    fn of_one(
+        mut wanted: wire::JobSpec,
+        key: String,
+        caller: &Caller,
+        core: &Core,
+        secret: &ClusterSecret,
+    ) -> Result<Self, Status> {
+        let key = set_owner(&mut wanted, key, caller)?;
         if wanted.validates && caller.only_own() {
             let what = "permission denied: `ff node validate` requires the operator role";
             return Err(status(ErrorKind::PermissionDenied, what));
@@ -36,6 +60,7 @@ impl Submission {
         let after = dependencies(core, std::mem::take(&mut wanted.after), caller)?;
         let mut secret_names = std::mem::take(&mut wanted.secret_env);
         let mut spec = JobSpec { after, origin: Some(caller.origin(core)), ..convert::spec_from(wanted) };
+        spec.is_shared = core.shares_nodes(&spec);
         if let Some(original) = spec.env.remove(HIDDEN_ENV) {
             secret_names.extend(restore_environment(&mut spec, &original, caller, core, secret)?);
         }
@@ -57,6 +82,10 @@ impl Submission {
         }
         Ok(Self { spec, key, warnings })
     }
+}
+
+fn invalid(what: &str) -> Status {
+    status(ErrorKind::InvalidArgument, what)
 }
 
 /// Makes the token's user the owner, whatever the request claims. Returns an idempotency key that others cannot take.

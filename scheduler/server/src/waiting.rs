@@ -48,6 +48,7 @@ impl Reasons {
         }
         let own = job.state == JobState::Held
             || !job.avoid.is_empty()
+            || job.spec.role.is_some()
             || job.spec.pins.iter().any(|pin| !pin.is_taken())
             || job.not_before > view.now.mono
             || job.attempt().is_some_and(|attempt| attempt.needs_fence)
@@ -58,12 +59,13 @@ impl Reasons {
         }
         let spec = &job.spec;
         let kind = format!(
-            "{} {:?} {:?} {} {} {} {} {} {:?}",
+            "{} {:?} {:?} {} {} {:?} {} {} {} {:?}",
             job.priority,
             spec.user,
             spec.group,
             spec.nodes,
             spec.request(),
+            spec.hardware,
             spec.whole(),
             spec.suspendable,
             spec.one_zone,
@@ -91,9 +93,14 @@ fn short(explanation: &Explanation, job: &Job, core: &Core) -> String {
     match (&explanation.binding, &explanation.change) {
         (Binding::None, _) => "nothing: it starts now".into(),
         (Binding::Held, _) => "release of its hold".into(),
-        (Binding::Dependency(_), _) => {
-            job.waits_for.first().map(|d| dependency_text(d, core)).unwrap_or_default()
-        }
+        (Binding::MainRole(main), _) => format!("the end or a restart of {main}"),
+        (Binding::Dependency(_), _) => core
+            .job(job.main_role())
+            .unwrap_or(job)
+            .waits_for
+            .first()
+            .map(|d| dependency_text(d, core))
+            .unwrap_or_default(),
         (Binding::Unproven, _) => match explanation.latest.zip(job.unproven().next()) {
             Some((left, slot)) => format!("the lost node {}, at most {} s", slot.node, left.as_secs()),
             None => "the fence of its last attempt".into(),

@@ -50,6 +50,7 @@ impl Machine {
             can_run_images: true,
             has_fencing: false,
             has_check_requests: false,
+            is_outdated: false,
             tmp_bytes: 0,
             machine: String::new(),
         }

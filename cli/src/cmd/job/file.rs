@@ -1,5 +1,7 @@
 //! A job as a file: what `ff job describe` prints and `ff job submit -f` reads.
 
+mod roles;
+
 use crate::cmd::run::Wanted;
 use anyhow::{Result, anyhow, bail};
 use clap::{ArgAction, Args, FromArgMatches};
@@ -10,14 +12,18 @@ use scheduler_client::{NEW_SNAPSHOT, SpecArgs};
 use scheduler_compat::hai::HaiJob;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use toml::Value;
 
 /// A job file. The named fields are those that no option can express, so a new option needs none.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct JobFile {
+    #[serde(skip_serializing_if = "is_default")]
     command: Vec<String>,
+    /// The one of the `roles` whose exit ends the job.
+    #[serde(skip_serializing_if = "is_default")]
+    main: String,
     /// The options of `ff job submit`, by their long names.
     #[serde(flatten)]
     options: toml::Table,
@@ -52,6 +58,8 @@ pub(crate) struct JobFile {
     #[serde(skip_serializing_if = "is_default")]
     labels: BTreeMap<String, String>,
     env: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "is_default")]
+    roles: BTreeMap<String, JobFile>,
 }
 
 /// A value of its own type, or a path.
@@ -81,7 +89,10 @@ pub(super) fn to_submit(spec: &mut SpecArgs, file: Option<&PathBuf>, command: &[
     }
     let text = input::read_toml(path)?;
     let wrong = |what: String| anyhow!("{}: {}", path.display(), what.trim_end());
-    let (mut file, options) = JobFile::parse(&text).map_err(|e| wrong(e.to_string()))?;
+    let mut roles = JobFile::parse(&text).map_err(|e| wrong(format!("{e:#}")))?.into_iter();
+    let Some((name, mut file, options)) = roles.next() else {
+        bail!("internal error: the job file has no role")
+    };
     if !command.is_empty() {
         file.command = command.to_vec();
     }
@@ -90,9 +101,19 @@ pub(super) fn to_submit(spec: &mut SpecArgs, file: Option<&PathBuf>, command: &[
     }
     spec.no_snapshot |=
         !spec.snapshot && (options.no_snapshot || file.snapshot == Some(OrText::Plain(false)));
+    let mut job = complete(spec, path, file, &options)?;
+    for (role, file, options) in roles {
+        job.roles.push(JobSpec { role, ..complete(spec, path, file, &options)? });
+        job.role.clone_from(&name);
+    }
+    Ok(Wanted::Command(Box::new(job)))
+}
+
+/// The specification of a file or of one of its roles, with its owner and overridden by the command line `spec`.
+fn complete(spec: &SpecArgs, path: &Path, file: JobFile, options: &SpecArgs) -> Result<JobSpec> {
     // Whose job it is, is who submits it, not who wrote the file.
     let mine = scheduler_client::plain(file.command.clone(), None)?;
-    let mut file = file.into_spec(&options).map_err(|e| Usage(format!("{}: {e}", path.display())))?;
+    let mut file = file.into_spec(options).map_err(|e| Usage(format!("{}: {e}", path.display())))?;
     let webhook = (!file.notify.is_empty()).then_some(scheduler_server::WEBHOOK);
     for name in file.secret_env.iter().map(String::as_str).chain(webhook) {
         if let Some(value) = scheduler_job::variables::value(name) {
@@ -108,7 +129,7 @@ pub(super) fn to_submit(spec: &mut SpecArgs, file: Option<&PathBuf>, command: &[
     if !job.slurm {
         scheduler_client::inherit_environment(&mut job);
     }
-    Ok(Wanted::Command(Box::new(job)))
+    Ok(job)
 }
 
 /// The words that set the option `key` on a command line. Fails if `parser` refuses them.
@@ -138,7 +159,12 @@ fn option_words(parser: &mut clap::Command, key: &str, value: &Value) -> Result<
 
 impl From<JobSpec> for JobFile {
     fn from(spec: JobSpec) -> Self {
+        if !spec.roles.is_empty() {
+            return Self::of_roles(spec);
+        }
         Self {
+            main: String::new(),
+            roles: BTreeMap::new(),
             options: SpecArgs::export(&spec),
             command: spec.command,
             slurm: spec.slurm,
@@ -169,20 +195,28 @@ impl From<JobSpec> for JobFile {
 }
 
 impl JobFile {
-    /// Parses the file, and its options with the parser of the command line.
-    pub(crate) fn parse(text: &str) -> Result<(Self, SpecArgs)> {
+    /// Parses the file into its roles, each with its name and options. A file without roles is the only one.
+    pub(crate) fn parse(text: &str) -> Result<Vec<(String, Self, SpecArgs)>> {
         let (file, lines) = migrate::job_file::<Self>(text)?;
+        let options =
+            file.parse_options(lines.into_iter().map(|(key, line)| (key, format!("line {line}: "))))?;
+        if file.roles.is_empty() && file.main.is_empty() {
+            return Ok(vec![(String::new(), file, options)]);
+        }
+        file.split_roles()
+    }
+
+    /// Parses these keys with the parser of the command line. Each comes with the start of its error message.
+    fn parse_options(&self, keys: impl Iterator<Item = (String, String)>) -> Result<SpecArgs> {
         let parser = clap::Command::new("ff job submit").no_binary_name(true).disable_help_flag(true);
         let mut parser = SpecArgs::augment_args(parser);
         parser.build();
         let mut words = Vec::new();
-        for (key, line) in lines {
-            let Some(value) = file.options.get(&key) else { continue };
-            let option = option_words(&mut parser, &key, value);
-            words.extend(option.map_err(|error| anyhow!("line {line}: {error}"))?);
+        for (key, place) in keys {
+            let Some(value) = self.options.get(&key) else { continue };
+            words.extend(option_words(&mut parser, &key, value).map_err(|error| anyhow!("{place}{error}"))?);
         }
-        let options = SpecArgs::from_arg_matches(&parser.try_get_matches_from(words)?)?;
-        Ok((file, options))
+        Ok(SpecArgs::from_arg_matches(&parser.try_get_matches_from(words)?)?)
     }
 
     /// The specification, without its owner.
@@ -224,7 +258,10 @@ mod tests {
     use firefly_proto::scheduler::Dependency;
 
     fn load(text: &str) -> Result<JobSpec, String> {
-        let spec = JobFile::parse(text).and_then(|(file, options)| file.into_spec(&options));
+        let spec = JobFile::parse(text).and_then(|mut roles| {
+            let (_, file, options) = roles.remove(0);
+            file.into_spec(&options)
+        });
         spec.map_err(|error| error.to_string())
     }
 
@@ -264,6 +301,44 @@ mod tests {
         let routed = read(text, "ff --nccl-route verify").unwrap();
         assert_eq!(routed.env[scheduler_job::nccl::ROUTE_VARIABLE], "verify");
         assert!(read("command = ['x']\ntime_limit = 'soon'", "ff").unwrap_err().contains("line 2"));
+    }
+
+    #[test]
+    fn roles_take_the_keys_at_the_top_as_defaults_and_are_described_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let read = |text: &str| {
+            let path = dir.path().join("job.toml");
+            std::fs::write(&path, text).unwrap();
+            let mut options = JobFile::default().parse_options(std::iter::empty()).unwrap();
+            match to_submit(&mut options, Some(&path), &[]).map_err(|e| e.to_string())? {
+                Wanted::Command(spec) => Ok::<_, String>(*spec),
+                _ => unreachable!(),
+            }
+        };
+        let roles = "[roles.trainer]\ncommand = ['t']\n[roles.rollout]\ncommand = ['r']\ngpus = 0.5\n\
+                     max_restarts = 3\nenv.B = '3'\n";
+        let job = read(&format!(
+            "main = 'trainer'\ngpus = 2\ntime-limit = '1h'\nenv.A = '1'\nenv.B = '2'\n{roles}"
+        ))
+        .unwrap();
+        let facts =
+            |s: &JobSpec| (s.role.clone(), s.gpus(), s.max_restarts, s.env["A"].clone() + &s.env["B"]);
+        assert_eq!(facts(&job), ("trainer".into(), 2.0, 0, "12".into()));
+        assert_eq!(Vec::from_iter(job.roles.iter().map(facts)), [("rollout".into(), 0.5, 3, "13".into())]);
+        let again = read(&describe(&job)).unwrap();
+        assert_eq!((facts(&again), facts(&again.roles[0])), (facts(&job), facts(&job.roles[0])));
+        assert_eq!(again.time_limit_ms, 3_600_000);
+        for (text, told) in [
+            (roles.to_owned(), "`main` must name the role"),
+            (
+                format!("main = 'trainer'\n{roles}time-limit = '1h'"),
+                "`rollout`: `time-limit` applies to all roles",
+            ),
+            (format!("main = 'trainer'\n{roles}gpu = 1"), "`rollout`: unknown key `gpu`"),
+            (format!("main = 'trainer'\n{roles}[roles.reward]"), "`reward`: missing field `command`"),
+        ] {
+            assert!(read(&text).unwrap_err().contains(told), "{text}: {:?}", read(&text));
+        }
     }
 
     /// A job that sets every field of a file.
@@ -338,6 +413,10 @@ mod tests {
             }),
             ports: vec!["jupyter".into()],
             idle_timeout_ms: 32,
+            role: String::new(),
+            roles: Vec::new(),
+            gpu_share: 0,
+            is_shared: false,
             on_hang: "restart".into(),
             on_node_loss: "fence".into(),
             max_same_step_failures: 43,

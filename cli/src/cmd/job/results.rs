@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use firefly_proto::scheduler::{Job, RankTrace};
+use firefly_proto::scheduler::{Job, RankTrace, RoleStatus};
 use firefly_types::JobId;
 use firefly_types::text::visible;
 use futures::{StreamExt, TryStreamExt};
@@ -82,7 +82,11 @@ pub(super) async fn run(
 ) -> Result<()> {
     let mut requests = Vec::new();
     for job in &args.jobs {
-        for (job, state) in members(&super::get(scheduler, job).await?) {
+        let found = super::get(scheduler, job).await?;
+        let role = |role: &RoleStatus| (format!("{}+{}", label(&found), role.name), state_name(role.state()));
+        let has_roles =
+            !job.contains('+') && found.roles.first().is_some_and(|main| main.job_id == found.job_id);
+        for (job, state) in if has_roles { found.roles.iter().map(role).collect() } else { members(&found) } {
             let mut scheduler = scheduler.clone();
             requests.push(async move {
                 let traces = super::trace::fetch(&mut scheduler, JobResult::request(job.clone())).await;

@@ -5,7 +5,7 @@ use firefly_console::plural;
 use firefly_console::table::table;
 use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use firefly_proto::scheduler::{Attempt, Job, JobSpec, ListJobsRequest};
+use firefly_proto::scheduler::{Attempt, Job, JobSpec, ListJobsRequest, RoleStatus};
 use firefly_types::text::visible;
 use firefly_types::{ByteSize, JobId};
 use scheduler_client::{
@@ -133,6 +133,12 @@ pub(super) fn print_status(job: &Job) {
     }
     if !job.waits_for.is_empty() {
         println!("  waits for {}", job.waits_for);
+    }
+    if !job.roles.is_empty() {
+        let role = |role: &RoleStatus| {
+            format!("{} ({}, {})", role.name, JobId(role.job_id), state_name(role.state()))
+        };
+        println!("  role      {} of {}", spec.role, Vec::from_iter(job.roles.iter().map(role)).join(", "));
     }
     println!("  command   {}", visible(&command_line(&spec)));
     println!(

@@ -102,7 +102,7 @@ impl Books {
                     && other.priority == job.priority;
                 let Some(a) = other.attempt().filter(|a| same && a.opportunistic.is_none()) else { continue };
                 for seat in a.seats.iter().filter(|s| s.returned_unix_ms == 0) {
-                    nodes += u32::from(other.spec.whole());
+                    nodes += u32::from(other.spec.exclusive || other.spec.largest() > 1);
                     gpus += seat.amount.gpus;
                 }
             }
@@ -147,7 +147,8 @@ impl Books {
             // What stands by afterwards may have to come free, too.
             let standbys = core.policy().groups.get(&waiting.spec.group).map_or(0, |g| g.standbys as usize);
             let want = waiting.spec.nodes as usize;
-            let fits = (want..=want + standbys).contains(&held.len());
+            let most = core.roles(waiting).map(|role| role.spec.nodes as usize).sum::<usize>();
+            let fits = (want..=most + standbys).contains(&held.len());
             if waiting.state == JobState::Pending && !fits {
                 return Err(format!(
                     "{} gives way to {winner}, which has {} of {} nodes then; the heads are {:?}; {:#?}",
@@ -158,8 +159,8 @@ impl Books {
                     core.why(winner, now)
                 ));
             }
-            for node in held.iter().filter(|_| waiting.spec.whole()) {
-                for other in node.jobs().filter_map(|j| core.job(j)) {
+            for node in held.iter().filter(|_| waiting.spec.whole() && waiting.spec.role.is_none()) {
+                for other in node.jobs().filter_map(|j| core.job(core.main_role(j))) {
                     let leaving =
                         other.attempt().is_some_and(|a| matches!(a.stage, Stage::Suspending | Stage::Ending));
                     if !leaving {
@@ -202,7 +203,8 @@ impl Books {
             for attempt in &job.attempts {
                 for seat in attempt.seats.iter().filter(|s| s.returned_unix_ms > 0) {
                     let ms = seat.returned_unix_ms - attempt.started_unix_ms;
-                    sum.add(&Usage::of(&seat.amount, job.spec.whole(), ms));
+                    let fills_node = job.spec.whole() || (job.spec.largest() > 1 && seat.milli == 1_000);
+                    sum.add(&Usage::of(&seat.amount, fills_node, ms));
                 }
             }
             if sum != job.days.total() {
@@ -306,7 +308,7 @@ impl Books {
 
     /// A requeued job runs again, with its whole time limit. Only a requeue reopens a finished job.
     fn requeues(&mut self, job: &Job) -> Check {
-        if self.requeue_asked == Some(job.id)
+        if self.requeue_asked == Some(job.main_role())
             && !job.state.is_final()
             && self.finals.remove(&job.id).is_some()
         {

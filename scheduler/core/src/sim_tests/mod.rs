@@ -126,6 +126,8 @@ fn no_history_breaks_a_promise() {
         "running nodes declared off",
         "failures with evidence",
         "requested checks",
+        "jobs with roles",
+        "roles restarted alone",
     ] {
         assert!(reached.get(what).is_some_and(|n| *n > 0), "no seed ever visited: {what}");
     }
@@ -177,6 +179,8 @@ fn every_planted_bug_is_found() {
         Planted::UnsentWritesIgnored,
         Planted::UnfenceableNodeReleased,
         Planted::FaultRequeuesUnbounded,
+        Planted::RolesStartApart,
+        Planted::RolesOutliveJob,
     ];
     let mut unnoticed = Vec::new();
     for bug in bugs {

@@ -71,7 +71,11 @@ impl Site {
     }
 
     fn report(&mut self, node: NodeId, key: RankKey, state: Reported, more: bool) {
-        self.step(Event::Rank { node, report: RankReport { key, state, pid: 1, master_port: 20_000 }, more });
+        self.step(Event::Rank {
+            node,
+            report: RankReport { key, state, pid: 1, master_port: 20_000, ports: Vec::new() },
+            more,
+        });
     }
 
     /// Carries out all orders, and those that follow from them.

@@ -2,6 +2,7 @@
 //! outlive their leases; user code that saves, crashes, hangs or ignores requests; people who change
 //! their minds; a scheduler that crashes between any two decisions.
 
+mod roles;
 mod storage;
 
 use super::books::Books;
@@ -137,6 +138,8 @@ pub(super) struct World {
     core: Core,
     policy: Policy,
     variant: u64,
+    /// Whether jobs have roles, and share nodes and GPUs.
+    has_roles: bool,
     planted: Option<Planted>,
     disk: BTreeMap<(u8, u64, String), Record>,
     nodes: BTreeMap<NodeId, SimNode>,
@@ -169,6 +172,7 @@ impl World {
             core,
             policy,
             variant: seed,
+            has_roles: matches!(seed % 11, 1 | 2 | 4 | 9),
             storage: matches!(seed % 7, 2 | 4).then(|| storage::Storage::new(seed)),
             planted,
             disk: BTreeMap::new(),
@@ -208,6 +212,7 @@ impl World {
         }
         self.core.check()?;
         self.signalled_jobs_resume()?;
+        self.roles_stay_together(&decisions)?;
         if self.trace.is_multiple_of(8) {
             self.nobody_is_missed()?;
         }
@@ -462,6 +467,7 @@ impl World {
                         state: Reported::Exited(exit),
                         pid: 0,
                         master_port: 0,
+                        ports: Vec::new(),
                     });
                 }
             },
@@ -505,9 +511,13 @@ impl World {
                 return Err(format!("{id} runs {jobs:?}, although all of it is {whole}'s"));
             }
             for (key, rank) in running() {
-                let shared = running().find(|(k, r)| k.job != key.job && r.gpus & rank.gpus != 0);
-                if let Some((other, _)) = shared {
-                    return Err(format!("{id}: {key} and {other} use one accelerator"));
+                let users = BTreeSet::from_iter(
+                    running().filter(|(_, r)| r.gpus & rank.gpus != 0).map(|(k, _)| k.job),
+                );
+                let share =
+                    |job| Some(self.specs[job].gpu_share).filter(|share| *share > 0).unwrap_or(WHOLE_GPU);
+                if users.iter().map(share).sum::<u32>() > WHOLE_GPU {
+                    return Err(format!("{id}: {users:?} use one accelerator"));
                 }
                 let is_fenced = self.storage.as_ref().is_some_and(|storage| storage.refuses(*id, *key));
                 if rank.state == SimState::Running && !is_fenced {
@@ -659,8 +669,10 @@ impl World {
         let (job, is_stale) = (before.id, self.observer.random_ratio(1, 4));
         let epoch = AttemptEpoch(before.epoch().0 - u32::from(is_stale));
         let is_running = |job: &Job| job.attempt().is_some_and(|attempt| attempt.stage == Stage::Running);
-        let was_running = is_running(before);
-        let site_restarts = self.core.policy().on_hang == HangAction::Restart && !before.spec.no_requeue;
+        let (was_running, current) = (is_running(before), before.epoch());
+        let site_restarts = self.core.policy().on_hang == HangAction::Restart
+            && !before.spec.no_requeue
+            && !before.spec.is_side_role();
         let restarts = before.spec.on_hang == "restart" || site_restarts;
         let node = before.attempt().map(Attempt::master);
         let observation = match self.observer.random_range(0..8) {
@@ -672,7 +684,7 @@ impl World {
             matches!(observation, Observation::Hang { .. }) && was_running && restarts && !is_stale;
         self.step(Event::Observed { job, epoch, observation }, false)?;
         let Some(after) = self.core.job(job).filter(|_| was_running) else { return Ok(()) };
-        let has_ended = after.attempt().is_some_and(|attempt| attempt.end_reason == "hung");
+        let has_ended = after.attempts.iter().any(|a| a.epoch == current && a.end_reason == "hung");
         if has_ended != must_end || (has_ended && node.is_some_and(|node| !after.avoid.contains_key(&node))) {
             return Err(format!(
                 "{job} ended after a hang: {has_ended}; expected: {must_end}; avoids {:?}",
@@ -698,7 +710,7 @@ impl World {
         };
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let Some(rank) = node.ranks.get_mut(&key) else { return };
-        let report = |state| RankReport { key, state, pid: 1, master_port: 0 };
+        let report = |state| RankReport { key, state, pid: 1, master_port: 0, ports: Vec::new() };
         match (rank.suspending, self.rng.random_range(0..4)) {
             (Some(false), 0) if node.linked => node.outbox.push_back(report(Reported::SuspendReceived)),
             (Some(false), 1) => {
@@ -726,7 +738,7 @@ impl World {
 
     /// Somebody does something with a job.
     fn person(&mut self) -> Check {
-        let Some(job) = self.pick_job() else { return Ok(()) };
+        let Some(job) = self.pick_job().map(|job| self.core.main_role(job)) else { return Ok(()) };
         let reason = "because".to_owned();
         match self.rng.random_range(0..10) {
             8 => {
@@ -885,6 +897,9 @@ impl World {
             spec.on_hang = "restart".into();
         }
         spec.on_node_loss = ["", "fence", "wait"][spec.priority as usize % 3].into();
+        if self.has_roles {
+            self.vary(&mut spec);
+        }
         // Some submits repeat an earlier key, as a client does that has seen no answer.
         let key = format!("k{}", self.rng.random_range(0..200));
         let answer = self.step(Event::Submit { spec, key: key.clone() }, true)?;
@@ -999,5 +1014,5 @@ fn report_of(key: RankKey, rank: &SimRank) -> RankReport {
         SimState::Exited(exit) => Reported::Exited(exit.clone()),
     };
     let master_port = if key.rank.0 == 0 { 20_000 } else { 0 };
-    RankReport { key, state, pid: 1, master_port }
+    RankReport { key, state, pid: 1, master_port, ports: Vec::new() }
 }

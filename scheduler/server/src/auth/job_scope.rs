@@ -11,7 +11,7 @@ const MAX_SUBMITTERS: usize = 64;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct JobScope {
     pub(crate) job: JobId,
-    /// The first job of its array, or the job itself.
+    /// The first job of its array, its main role, or the job itself.
     array: JobId,
     submitted_unix_ms: u64,
     /// As in [`Origin::token`].
@@ -21,12 +21,12 @@ pub(crate) struct JobScope {
 impl JobScope {
     pub(crate) fn of(job: &Job) -> Self {
         let token = job.spec.origin.as_ref().map_or(0, |origin| origin.token);
-        Self { job: job.id, array: job.array_or_id(), submitted_unix_ms: job.submitted_unix_ms, token }
+        Self { job: job.id, array: job.submission(), submitted_unix_ms: job.submitted_unix_ms, token }
     }
 
     /// Whether the token may change, enter or read the output of one of its owner's jobs.
     pub(crate) fn reaches(&self, job: &Job) -> bool {
-        job.array_or_id() == self.array
+        job.submission() == self.array
             || job.spec.origin.as_ref().is_some_and(|origin| origin.jobs.contains(&self.job))
     }
 

@@ -58,6 +58,7 @@ const RIGHTS: &[(&str, &[(&str, Right)])] = &[
         "firefly.scheduler.v1.Scheduler",
         &[
             ("Submit", AtLeast(User)),
+            ("SubmitJob", AtLeast(User)),
             ("CheckJob", AtLeast(User)),
             ("RequeueJob", AtLeast(User)),
             ("UpdateJob", AtLeast(User)),

@@ -123,7 +123,7 @@ impl Bench {
 
 fn report(job: &Job, state: Reported) -> RankReport {
     let key = RankKey { job: job.id, epoch: job.epoch(), rank: Rank(0) };
-    RankReport { key, state, pid: 7, master_port: 20_001 }
+    RankReport { key, state, pid: 7, master_port: 20_001, ports: Vec::new() }
 }
 
 #[tokio::test]

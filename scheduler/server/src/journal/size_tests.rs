@@ -152,7 +152,13 @@ async fn the_record_of_the_largest_job_fits_into_a_transaction() {
     let exit = Exit { code: Some(1), detail: text(1_024), ..Exit::default() };
     for (rank, slot) in (0..).zip(slots) {
         let key = RankKey { job: JobId(1), epoch: AttemptEpoch(1), rank: Rank(rank) };
-        let report = RankReport { key, state: Reported::Exited(exit.clone()), pid: 1, master_port: 0 };
+        let report = RankReport {
+            key,
+            state: Reported::Exited(exit.clone()),
+            pid: 1,
+            master_port: 0,
+            ports: Vec::new(),
+        };
         core.step(Event::Rank { node: slot.node, report, more: true }, NOW);
     }
     assert!(core.job(JobId(1)).unwrap().state.is_final());

@@ -78,6 +78,8 @@ limits! {
         on_idle_gpus: NAME,
         pins: Entries(16, Nested),
         on_node_loss: NAME,
+        role: NAME,
+        roles: Entries(scheduler_core::MAX_ROLES, Nested),
     }
     Pin { path: PATH, snapshot: PATH }
     Container {
@@ -156,11 +158,12 @@ limits! {
         network_fault: LABEL,
         steps: First(MAX_RECORDS, Nested),
         code_digests: First(MAX_CODE_DIGESTS, Number),
+        ports: First(16, Number),
     }
     StepRecord { name: LABEL, node_ranges: First(MAX_RANGE_NUMBERS, Number) }
     Stall { group: LABEL, operation: LABEL, waiting_for: First(32, Number) }
     AgentLog { chunks: Entries(MAX_MESSAGE_BYTES / 2, Nested) }
-    LogChunk { line: DATA }
+    LogChunk { line: DATA, role: LABEL }
     RankTrace { lanes: First(4_096, Nested), missing: REASON }
     TraceLane { name: LABEL, events: First(100_000, Nested) }
     TraceEvent { name: LABEL }

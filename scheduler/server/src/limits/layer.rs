@@ -27,6 +27,7 @@ type Method = (&'static str, fn(Body) -> Body, Option<StreamKind>);
 /// A method that is missing here cannot be called.
 pub(super) const METHODS: &[Method] = &[
     ("Submit", limited::<wire::SubmitRequest>, None),
+    ("SubmitJob", limited::<wire::SubmitRequest>, None),
     ("CheckJob", limited::<wire::SubmitRequest>, None),
     ("RequeueJob", limited::<wire::RequeueJobRequest>, None),
     ("UpdateJob", limited::<wire::UpdateJobRequest>, None),

@@ -68,7 +68,10 @@ pub(super) fn row(job: &wire::Job, now: u64) -> Value {
         "state": job.state().name(),
         "parts": job.parts.iter().map(|p| json!([p.state().name(), p.jobs])).collect::<Vec<_>>(),
         "nodes": nodes,
-        "gpus": u64::from(nodes) * u64::from(spec.gpus_per_node),
+        "gpus": match spec.gpu_share {
+            0 => json!(u64::from(nodes) * u64::from(spec.gpus_per_node)),
+            _ => json!(f64::from(nodes) * spec.gpus()),
+        },
         "group": spec.group,
         "priority": job.priority,
         "submitted": job.submitted_unix_ms,
