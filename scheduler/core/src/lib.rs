@@ -277,13 +277,13 @@ pub use rank_key::RankKey;
 pub use refusal::Refusal;
 pub use replay::{Difference, Entry, LOG_VERSION, Outcome, Replay, Start};
 pub use retention::SKIPPED;
-pub use role::{MAX_ROLES, Role};
+pub use role::MAX_ROLES;
 pub use rules::{Displace, OrderBy, Preset};
 pub use shared_spec::SharedSpec;
 pub use signal::signal_name;
 pub use spec::{
     After, Container, Dependency, JobSpec, LAST_SIGNAL, MOST_NODES, NOTIFY_EVENTS, Origin, Pin, RESERVED,
-    SLURM_SETTABLE, is_mail_address,
+    Role, SLURM_SETTABLE, is_mail_address,
 };
 pub use state::Core;
 pub use step::StepRecord;

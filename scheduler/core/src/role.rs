@@ -5,24 +5,14 @@
 
 use crate::job::Job;
 use crate::refusal::Refusal;
-use crate::spec::{JobSpec, is_variable_part};
+use crate::spec::{JobSpec, Role, is_variable_part};
 use firefly_types::JobId;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// The most roles of one job.
 pub const MAX_ROLES: usize = 16;
 /// Every rank gets all addresses in its environment, where one variable can have 128 KiB.
 const MAX_ADDRESSES: u32 = 2_048;
-
-/// A job's place among the roles that were submitted with it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Role {
-    pub name: String,
-    /// 0 for the main role.
-    pub index: u32,
-    pub count: u32,
-}
 
 impl JobSpec {
     /// Whether it is a role other than the main one.

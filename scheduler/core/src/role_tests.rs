@@ -120,7 +120,7 @@ fn two_experiments_start_whole_and_one_after_the_other() {
     let mut b = bench(3, Policy::default());
     let [first, second] = [(); 2].map(|()| b.submit_roles(shared(1, 4), shared(1, 4)));
     assert_eq!((b.states(first), b.states(second)), ([Starting; 2], [Pending; 2]));
-    assert!(b.explain(second[1]).lines.concat().contains("no room for the role"));
+    assert!(b.explain(second[1]).lines.concat().contains("not enough free resources for the role"));
     b.run_roles(first);
     b.end(first[0], 0);
     assert_eq!(b.states(first), [Running; 2], "the job is over when its server is");

@@ -10,7 +10,6 @@ use crate::node::Node;
 use crate::policy::Policy;
 use crate::previous_release::{INVALID_PINS, UNKNOWN_ENTRYPOINT};
 use crate::refusal::Refusal;
-use crate::role::Role;
 use firefly_types::JobId;
 use firefly_types::text::is_invisible;
 use serde::{Deserialize, Serialize};
@@ -281,6 +280,15 @@ pub struct JobSpec {
     /// The credentials with which it was submitted. The daemon sets it.
     #[serde(skip_serializing_if = "is_default")]
     pub origin: Option<Origin>,
+}
+
+/// A job's place among the roles that were submitted with it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Role {
+    pub name: String,
+    /// 0 for the main role.
+    pub index: u32,
+    pub count: u32,
 }
 
 /// The container of a job. `Container` in `scheduler.proto` describes the fields.

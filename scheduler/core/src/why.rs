@@ -422,7 +422,7 @@ impl Core {
         if let Some(role) = self.jobs.get(&role).filter(|_| matches!(block, Block::NoRoom | Block::TooLarge))
         {
             lines.push(format!(
-                "all roles start together, and there is no room for the role {}",
+                "all roles start together, and there are not enough free resources for the role {}",
                 role.role_name()
             ));
             self.describe_nodes(role, now, lines);
