@@ -68,6 +68,7 @@ fn info(id: u32, nodes: u32) -> NodeInfo {
         can_run_images: true,
         has_fencing: false,
         has_check_requests: false,
+        is_outdated: false,
     }
 }
 
@@ -124,7 +125,7 @@ impl Site {
         };
         let priority = [0, 0, 0, 10, 10, 20, 30][rng.random_range(0..7)];
         let mut spec = spec(&user, group, nodes, gpus, priority);
-        spec.exclusive = gpus == GPUS;
+        spec.exclusive = gpus == GPUS && rng.random();
         spec.suspendable = rng.random_ratio(7, 10);
         spec.time_limit_ms = [0, 0, 4, 24, 72][rng.random_range(0..5)] * 3_600_000;
         spec.user_rank = rng.random_range(-1..2);
@@ -261,6 +262,7 @@ impl Site {
                 self.serve();
                 self.step("uncordon", Event::Cordon { node, cordon: false, reason: reason() });
                 let window = Maintenance {
+                    team: String::new(),
                     id: 1,
                     nodes: [node].into(),
                     from_unix_ms: self.now.unix_ms + 1_000,
@@ -385,7 +387,7 @@ fn spec(user: &str, group: &str, nodes: u32, gpus: u32, priority: i32) -> JobSpe
         ranks_per_node: gpus,
         gpus_per_node: gpus,
         cores_per_node: 8 * gpus,
-        exclusive: gpus == GPUS,
+        is_shared: true,
         priority,
         user: user.into(),
         group: group.into(),

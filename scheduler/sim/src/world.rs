@@ -463,7 +463,8 @@ fn spec(task: &Task, size: Size) -> JobSpec {
         gpus_per_node: task.gpus,
         cores_per_node: task.cores,
         memory_per_node_bytes: task.memory_mib << 20,
-        exclusive: size > Size::Part,
+        exclusive: size == Size::Node,
+        is_shared: true,
         priority: task.priority,
         // Code that fails would fail again; hangs are worth another try.
         max_restarts: if task.end == End::Failed { 0 } else { 1_000 },

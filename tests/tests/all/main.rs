@@ -64,6 +64,7 @@ mod rclone;
 mod read_ahead;
 mod recovery;
 mod rings;
+mod roles;
 mod sessions;
 mod several_machines;
 mod slurm;

@@ -79,7 +79,7 @@ impl HaiJob {
         spec.container = request.image.clone().map(|image| Container { image, ..Container::default() });
         spec.priority = request.priority.unwrap_or(spec.priority);
         (spec.gpus_per_node, spec.cores_per_node) = (request.gpus, request.cores);
-        spec.exclusive = request.gpus == 0 && request.cores == 0;
+        spec.exclusive = request.nodes > 1 || (request.gpus == 0 && request.cores == 0);
         spec.suspendable = true;
         if !request.group.is_empty() && all.iter().all(|args| args.group.is_none()) {
             let nodes = context.scheduler().await?.list_nodes(ListNodesRequest {}).await;
