@@ -355,6 +355,27 @@ impl Site {
         }
     }
 
+    /// A hundred jobs with roles wait, half of them first in line, while other jobs end.
+    fn with_roles(&mut self) {
+        let role =
+            |name: &str, spec| JobSpec { role: Some(Role { name: name.into(), ..Role::default() }), ..spec };
+        for round in 0..100 {
+            let (user, priority) = (format!("user{round}"), 40 * (round % 2));
+            let roles = vec![role("rollout", spec(&user, "a", 64, GPUS, priority))];
+            let spec = JobSpec { roles, ..role("trainer", spec(&user, "a", 1, 1, priority)) };
+            self.step("WITH ROLES: submit", Event::Submit { spec, key: String::new() });
+            self.serve();
+        }
+        let before = std::mem::take(&mut self.times);
+        for _ in 0..20 {
+            let job = self.running();
+            self.step("stop, running", Event::Stop { job, reason: "bench".into() });
+            self.serve();
+        }
+        let ends = std::mem::replace(&mut self.times, before).remove("rank stopped");
+        self.times.extend(ends.map(|times| ("WITH ROLES: rank stopped", times)));
+    }
+
     fn describe(&self, when: &str) {
         let running = self.core.jobs().filter(|j| j.state == JobState::Running);
         let (jobs, held) =
@@ -455,6 +476,7 @@ fn main() {
         site.full(rounds / 4);
         site.describe("after full passes and restarts");
         site.age();
+        site.with_roles();
         site.print();
         medians.push(site.times.iter().map(|(what, t)| (*what, quantiles(t).0)).collect());
     }

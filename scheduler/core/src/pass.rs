@@ -510,6 +510,11 @@ impl Core {
         let Some(shape) = self.queue.shape_of(class) else { return Err(Block::TooLarge) };
         let Some(job) = self.jobs.get(&id) else { return Err(Block::TooLarge) };
         if job.spec.role.is_some() {
+            // Only a job that may become the head needs the search to tell whether it can ever fit.
+            let is_head = self.reservations.get(&job.spec.group).is_some_and(|r| r.job == id && !r.stale);
+            if (mode != Mode::Leading || is_head) && !self.each_role_has_room(job, kept) {
+                return Err(Block::NoRoom);
+            }
             let placement = self.place_roles(job, kept, now).map_err(|(block, _)| block)?;
             self.take_turn(id, holder, now, out);
             self.start_roles(id, &placement, mode, now, out);

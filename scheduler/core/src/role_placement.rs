@@ -155,6 +155,14 @@ impl Core {
         })
     }
 
+    /// A quick test that must hold for [`Core::place_roles`] to succeed.
+    pub(crate) fn each_role_has_room(&self, job: &Job, kept: Kept) -> bool {
+        self.roles(job).map(|role| &role.spec).all(|spec| {
+            let reach = if spec.group == job.spec.group { kept } else { Kept::Claimed };
+            self.capacity.available(&spec.group, &spec.request(), spec.whole(), reach) >= spec.nodes as usize
+        })
+    }
+
     /// The nodes on which the roles can start now, or the obstacle and the role that meets it. `kept` applies to the
     /// group of `job`.
     pub(crate) fn place_roles(&self, job: &Job, kept: Kept, now: Now) -> Result<Placement, (Block, JobId)> {
