@@ -1,7 +1,6 @@
 """A resumed script without `also=`: its containers, best weights, settings, counts and files. The oracle is plain torch."""
 
 import copy
-import importlib
 import itertools
 import os
 import shutil
@@ -234,7 +233,8 @@ def counter():
 
 
 def test_state_continues_wherever_python_keeps_it(tmp_path, monkeypatch):
-    (tmp_path / "ramps.py").write_text(
+    (tmp_path / "helpers").mkdir()
+    (tmp_path / "helpers/ramps.py").write_text(
         "_calls = 0\ndef tick():\n    global _calls\n    _calls += 1\n    return _calls\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
@@ -247,7 +247,7 @@ def test_state_continues_wherever_python_keeps_it(tmp_path, monkeypatch):
             seen.append(0)
             return len(seen)
 
-        globals()["tick"] = importlib.import_module("ramps").tick
+        globals()["helpers"] = __import__("helpers.ramps")
         running, slotted, closure, numbers, late = scale.start(), Slotted(), counter(), itertools.count(1), Callback()
         deep, caches = {"a": {"b": {"c": {"d": {"calls": 0}}}}}, [Rotary(1), Rotary(1 << 20)]
         running.shard(net(), sgd, functional.mse_loss)
@@ -256,7 +256,12 @@ def test_state_continues_wherever_python_keeps_it(tmp_path, monkeypatch):
             slotted.calls, Shared.calls, late.more = slotted.calls + 1, Shared.calls + 1, getattr(late, "more", 0) + 1
             deep["a"]["b"]["c"]["d"]["calls"] += 1
             found = [slotted.calls, Shared.calls, late.more, deep["a"]["b"]["c"]["d"]["calls"], closure()]
-            found += [next(numbers), remember(), globals()["tick"](), *(3 * each.grow(2) for each in caches)]
+            found += [
+                next(numbers),
+                remember(),
+                globals()["helpers"].ramps.tick(),
+                *(3 * each.grow(2) for each in caches),
+            ]
             pause(running, stop)
         return found
 

@@ -127,17 +127,16 @@ class Counters(Varying):
         after, inside = json.loads(self._history[epoch])
         self._held.expect(inside := decode(inside))
         for name, variable in self._named().items():
-            old, summary = variable.value, _summary(variable.value)
+            old, summary, recorded = variable.value, _summary(variable.value), after.get(name, self._first.get(name))
             if name in self._new or type(old) is bool or (summary is None and variable.path not in inside):
                 continue
             if variable.path in inside:
-                summary = after.get(name, self._first.get(name))
-            elif name in self._derived or (
-                summary == after.get(name, self._first.get(name)) and name not in self._unreliable
-            ):
+                summary = recorded
+            elif name in self._derived or (summary == recorded and name not in self._unreliable):
                 continue
-            elif isinstance(old, list):
-                old[:] = decode(self._changes.get(name, {}).get("value", old))[: len(old)]
+            elif type(old) is type(saved := self._changes.get(name, {}).get("value", old)) is list:
+                # A history keeps its length, because the script may index it by the epoch.
+                old[:] = decode(saved)[: len(old)]
                 continue
             else:
                 self._unreliable.add(name)
@@ -179,11 +178,8 @@ class Counters(Varying):
                     refill(old, decode(start.began))
                 lost += [] if start.is_added or "large" in change else [label]
                 continue
-            value = (
-                decode(change["value"])
-                if "value" in change
-                else loaded[name].to("cpu" if change["cpu"] else self._device)
-            )
+            device = "cpu" if change.get("cpu") else self._device
+            value = loaded[name].to(device) if name in loaded else decode(change["value"])
             if name in self._derived and _summary(value) == before.get(name, self._first.get(name)):
                 continue
             if path in counting:
@@ -232,18 +228,18 @@ class Counters(Varying):
 
 
 def _summary(value: Any) -> dict[str, Any] | None:
-    """Returns a short form of a value in JSON's types. A list of losses has only its length and its mean."""
+    """Returns a short form of a value in JSON's types. A long list of losses has only its length and its mean."""
     if is_plain(value):
         if value.numel() > _MAX_SUMMARY_ITEMS or value.is_complex() or value.is_quantized:
             return None
         return {"tensor": encode([value.tolist(), value.dtype, value.is_cpu], "")}
-    if type(value) in (list, deque) and value and all(map(_is_loss, value)):
+    is_short = is_small(value) and len(str(encoded(value))) <= 10 * _MAX_SUMMARY_ITEMS
+    if not is_short and type(value) in (list, deque) and all(map(_is_loss, value)):
         with torch.no_grad():
             return {"mean": _summary(sum(value) / len(value)), "length": len(value)}
-    if not is_small(value):
-        return None
-    summary = {"value": encoded(value)}
-    return summary if len(str(summary)) <= 10 * _MAX_SUMMARY_ITEMS else {"checksum": _checksum(summary)}
+    if is_short:
+        return {"value": encoded(value)}
+    return {"checksum": _checksum(encoded(value))} if is_small(value) else None
 
 
 def _expanded(summary: dict[str, Any], device: torch.device) -> Any:

@@ -29,25 +29,33 @@ _SCALARS = (int, float, str, numpy.int32, numpy.int64, numpy.float32, numpy.floa
 _MAX_ITEMS, _MAX_OWNERS = 1000, 10_000
 # A longer string may be a temporary path or a credential, which belongs to the process and not into a checkpoint.
 _MAX_CHARACTERS = 24
-# `Switches` saves the mode.
+# These include the mode, which `Switches` saves.
 _MODULE_INTERNALS = {*vars(nn.Module())}
 
 
 class Start:
     """A variable before the loop. A tensor's version misses changes through `.data`, and a sample misses small ones."""
 
-    def __init__(self, value: Any = None, is_added: bool = False) -> None:
-        """`is_added` is for a variable that the script first assigns during or between its loops."""
+    def __init__(self, value: Any = None, is_added: bool = False, is_buffer: bool = False) -> None:
+        """Notes a variable's first value.
+
+        is_added   whether the script first assigns it during or between its loops
+        is_buffer  each layer may have one, and a sample of it would wait for the accelerator in every step
+        """
         self.id, self.is_flag, self.is_added = id(value), type(value) is bool, is_added
         self.scalar = value if type(value) in (bool, type(None), *_SCALARS) else ...
         self.shape = value.shape if is_plain(value) else None
         self.began = encoded(value) if self.shape is None else None
-        self._stamp = None if self.shape is None else (id(value), version(value), sampled_checksum([value]))
+        self._is_buffer = is_buffer
+        self._stamp = None if self.shape is None else self._stamp_of(value)
 
     def has_changed(self, tensor: torch.Tensor) -> bool:
-        if self._stamp and self._stamp != (id(tensor), version(tensor), sampled_checksum([tensor])):
+        if self._stamp and self._stamp != self._stamp_of(tensor):
             self._stamp = None
         return not self._stamp
+
+    def _stamp_of(self, tensor: torch.Tensor) -> tuple[int, ...]:
+        return id(tensor), version(tensor), 0 if self._is_buffer else sampled_checksum([tensor])
 
 
 class Variable(NamedTuple):
@@ -113,9 +121,9 @@ class Held:
                 else:
                     is_state = not issubclass(type(value), dict) and is_small(value)
                 if is_state and key not in node.starts:
-                    node.starts[key] = (
-                        Start(is_added=True) if is_repeated and _can_add(key, value, is_scope) else Start(value)
-                    )
+                    is_buffer = issubclass(type(owner), nn.Module) and key in entered(owner)._buffers
+                    is_added = is_repeated and _can_add(key, value, is_scope)
+                    node.starts[key] = Start(is_added=True) if is_added else Start(value, is_buffer=is_buffer)
                 elif not is_state and id(value) not in seen:
                     seen.add(id(value))
                     if _can_grow(value) or self._items(value):

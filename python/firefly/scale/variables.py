@@ -2,6 +2,7 @@
 
 import inspect
 import random
+import re
 import sys
 import sysconfig
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
@@ -42,7 +43,9 @@ __all__ = [
 
 # The search follows this many attributes or items from a variable, and skips larger containers, which hold data.
 _MAX_DEPTH, _MAX_ITEMS = 3, 1000
-_LIBRARIES = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+_INSTALLED = re.compile(f"^{re.escape(sysconfig.get_path('stdlib'))}|/(site|dist)-packages/")
+# These are libraries even if they run from a checkout.
+_LIBRARIES = ("firefly", "torch", "transformers")
 _script_packages: set[str] = set()
 # The functions that get and set the state of each kind of generator.
 GENERATORS: dict[type, tuple[Callable[[Any], Any], Callable[[Any, Any], Any]]] = {
@@ -157,8 +160,10 @@ def is_script(module: str) -> bool:
     """Returns whether a module is the user's own code."""
     if module == "__main__" or f"{module}.".startswith(tuple(_script_packages)):
         return True
-    path = getattr(sys.modules.get(module), "__file__", None)
-    return bool(path) and not str(path).startswith(_LIBRARIES) and module.partition(".")[0] != "firefly"
+    # A directory without `__init__.py` has no file.
+    found = getattr(sys.modules.get(module), "__dict__", {})
+    path = found.get("__file__") or next(iter(found.get("__path__") or ()), None)
+    return bool(path) and not _INSTALLED.search(str(path)) and module.partition(".")[0] not in _LIBRARIES
 
 
 def is_script_object(value: Any) -> bool:
