@@ -91,6 +91,6 @@ def outcome(seed):
 
 @pytest.mark.parametrize("count", [80, pytest.param(3000, marks=pytest.mark.slow)])
 def test_composed_losses_are_equal_or_refused(count):
-    found, _ = run(2, lambda rank: [*map(outcome, range(count))])
+    found, _ = run(2, lambda rank: [*map(outcome, range(count))], watchdog=180 + count / 4)
     assert [each for each in found if each[0] == "different"] == []
     assert Counter(verdict for verdict, *_ in found)["equal"] > count / 2
