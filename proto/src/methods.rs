@@ -109,7 +109,7 @@ pub static MANAGER: [&str; 11] = [
 ];
 
 /// What schedulers answer by gRPC.
-pub static SCHEDULER: [&str; 45] = [
+pub static SCHEDULER: [&str; 46] = [
     "Submit",
     "SubmitJob",
     "CheckJob",
@@ -140,6 +140,7 @@ pub static SCHEDULER: [&str; 45] = [
     "DeclareNodeOff",
     "ListMaintenance",
     "Maintain",
+    "ReserveNodes",
     "CancelMaintenance",
     "Policy",
     "Accounts",

@@ -141,6 +141,7 @@ impl Sampler {
             io_bytes: self.io_bytes.update(work.values().map(|[_, io]| *io)),
             output_bytes: logged_bytes.saturating_add(self.redirected_bytes.update(redirected.into_values())),
             gpu_percent: None,
+            idle_gpu_permille: 0,
             state: overall_state(&processes, &blocked).into(),
             blocked,
             trainers,

@@ -251,6 +251,7 @@ async fn maintenance(
                 from_unix_ms: millis(from),
                 until_unix_ms: millis(from + lasts.0),
                 reason,
+                team: String::new(),
             };
             vec![scheduler.maintain(request).await.map_err(|s| sentence(&s))?.into_inner()]
         }

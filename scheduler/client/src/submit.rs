@@ -306,7 +306,7 @@ async fn submit_as(context: &Context, mut spec: JobSpec, earlier: Option<&str>) 
 /// Retries during a scheduler outage use one idempotency key, so only one job is created.
 async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
     let mut scheduler = context.scheduler().await?;
-    let has_new_fields = !spec.role.is_empty() || spec.gpu_share > 0;
+    let has_new_fields = !spec.role.is_empty() || spec.gpu_share > 0 || !spec.reservation.is_empty();
     let request = request(context, spec);
     let started = Instant::now();
     let mut tries = 0;
@@ -319,7 +319,7 @@ async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
             Ok(reply) => return Ok(accepted(reply.get_ref())),
             Err(status) if status.code() == tonic::Code::Unimplemented => {
                 bail!(
-                    "cannot submit a job with roles or a share of a GPU: the scheduler is too old; upgrade it"
+                    "cannot submit a job with roles, a share of a GPU or a reservation: the scheduler is too old; upgrade it"
                 )
             }
             Err(status) => {
@@ -343,7 +343,7 @@ mod tests {
     /// The messages of a submission, each with the highest field number that `send` has been checked for.
     const KNOWN_FIELDS: [(&str, u32); 6] = [
         ("SubmitRequest", 2),
-        ("JobSpec", 71),
+        ("JobSpec", 72),
         ("Container", 9),
         ("Pin", 4),
         ("Dependency", 7),

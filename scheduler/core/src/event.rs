@@ -353,4 +353,7 @@ pub struct Maintenance {
     /// Milliseconds since 1970.
     pub until_unix_ms: u64,
     pub reason: String,
+    /// The team for which the nodes are reserved. Empty: they run no jobs.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub team: String,
 }

@@ -350,6 +350,7 @@ mod tests {
         let [from_unix_ms, until_unix_ms] = [1, 4].map(|hours| b.now.unix_ms + hours * HOUR_MS);
         let nodes = [NodeId(2)].into();
         b.step(Event::Maintain(Maintenance {
+            team: String::new(),
             id: 1,
             nodes,
             from_unix_ms,

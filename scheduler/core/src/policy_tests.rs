@@ -712,6 +712,7 @@ fn maintenance_comes_on_time() {
     b.run(two);
     let from = b.now.unix_ms + 3_600_000;
     let window = Maintenance {
+        team: String::new(),
         id: 1,
         nodes: [NodeId(1), NodeId(2)].into(),
         from_unix_ms: from,

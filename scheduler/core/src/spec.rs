@@ -157,6 +157,9 @@ pub struct JobSpec {
     /// A job on several nodes gets only what it requests of them; see [`crate::Core::shares_nodes`].
     #[serde(skip_serializing_if = "is_default")]
     pub is_shared: bool,
+    /// It runs only on the nodes that are reserved for this team.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reservation: String,
     /// Its place in a job with roles.
     #[serde(skip_serializing_if = "is_default")]
     pub role: Option<Role>,
@@ -229,7 +232,7 @@ pub struct JobSpec {
     /// One satisfied dependency is enough.
     #[serde(skip_serializing_if = "is_default")]
     pub any_dependency: bool,
-    /// Notes without effect on scheduling, such as Slurm's account and comment.
+    /// Notes such as Slurm's comment. Only `account` has an effect: it selects one of the user's teams.
     #[serde(skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
     /// Environment variables with encrypted values. Only the daemon can decrypt them.

@@ -25,7 +25,14 @@ impl Bench {
         let at = |seconds: u64| self.now.unix_ms + 1_000 * seconds;
         let (from_unix_ms, until_unix_ms) = (at(from_s), at(until_s));
         let nodes = nodes.map(firefly_types::NodeId).into();
-        let window = Maintenance { id: 1, nodes, from_unix_ms, until_unix_ms, reason: "fans".into() };
+        let window = Maintenance {
+            id: 1,
+            nodes,
+            from_unix_ms,
+            until_unix_ms,
+            reason: "fans".into(),
+            team: String::new(),
+        };
         self.step(Event::Maintain(window));
     }
 

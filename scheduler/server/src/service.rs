@@ -76,7 +76,8 @@ fn described(window: &Maintenance) -> String {
     };
     let times = [time("from", window.from_unix_ms), time("until", window.until_unix_ms)];
     let words = window.nodes.iter().map(NodeId::to_string).chain(times.into_iter().flatten());
-    words.collect::<Vec<_>>().join(" ")
+    let team = (!window.team.is_empty()).then(|| format!("for {}", window.team));
+    words.chain(team).collect::<Vec<_>>().join(" ")
 }
 
 impl Service {
@@ -748,7 +749,9 @@ impl Scheduler for Service {
             let from_unix_ms = self.actor.query(|view| view.now.unix_ms).await?;
             let until_unix_ms = from_unix_ms + DRAIN_MS;
             let nodes = BTreeSet::from([node]);
-            self.maintain(Maintenance { id: 0, nodes, from_unix_ms, until_unix_ms, reason }, act).await?;
+            let window =
+                Maintenance { id: 0, nodes, from_unix_ms, until_unix_ms, reason, team: String::new() };
+            self.maintain(window, act).await?;
         } else {
             self.answered(Event::Cordon { node, cordon, reason }, act).await?;
         }
@@ -802,7 +805,8 @@ impl Scheduler for Service {
         request: Request<wire::Maintenance>,
     ) -> Result<Response<wire::Maintenance>, Status> {
         let caller = Caller::of(&request)?;
-        let wire::Maintenance { node_ids, from_unix_ms, until_unix_ms, reason, .. } = request.into_inner();
+        let wire::Maintenance { node_ids, from_unix_ms, until_unix_ms, reason, team, .. } =
+            request.into_inner();
         if node_ids.is_empty() {
             return Err(convert::status(
                 ErrorKind::InvalidArgument,
@@ -811,9 +815,17 @@ impl Scheduler for Service {
         }
         let nodes: BTreeSet<NodeId> = node_ids.into_iter().map(NodeId).collect();
         let reason: String = reason.chars().take(200).collect();
-        let window = Maintenance { id: 0, nodes, from_unix_ms, until_unix_ms, reason };
-        let act = caller.act("plan maintenance", described(&window), &window.reason);
+        let action = if team.is_empty() { "plan maintenance" } else { "reserve" };
+        let window = Maintenance { id: 0, nodes, from_unix_ms, until_unix_ms, reason, team };
+        let act = caller.act(action, described(&window), &window.reason);
         Service::maintain(self, window, act).await.map(|w| Response::new(window_to(&w)))
+    }
+
+    async fn reserve_nodes(
+        &self,
+        request: Request<wire::Maintenance>,
+    ) -> Result<Response<wire::Maintenance>, Status> {
+        Scheduler::maintain(self, request).await
     }
 
     async fn cancel_maintenance(
@@ -843,7 +855,7 @@ impl Scheduler for Service {
             Ok::<_, Status>(convert::accounts_to(&request, only.as_ref().map(Selection::jobs), view))
         };
         let accounts = self.actor.query(look).await??;
-        Ok(Response::new(wire::AccountsReply { accounts }))
+        Ok(Response::new(wire::AccountsReply { accounts, ..Default::default() }))
     }
 
     async fn policy(

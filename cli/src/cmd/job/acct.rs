@@ -109,6 +109,7 @@ pub(super) async fn print(
         by_group: by(By::Group),
         by_job: by(By::Job),
         job: args.job.clone(),
+        ..Default::default()
     };
     let mut accounts = scheduler.accounts(request).await.map_err(|s| sentence(&s))?.into_inner().accounts;
     // Days in order; within one whoever used most first.

@@ -417,6 +417,7 @@ mod tests {
             roles: Vec::new(),
             gpu_share: 0,
             is_shared: false,
+            reservation: String::new(),
             on_hang: "restart".into(),
             on_node_loss: "fence".into(),
             max_same_step_failures: 43,

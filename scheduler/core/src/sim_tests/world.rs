@@ -813,6 +813,7 @@ impl World {
                 let from = self.now.unix_ms + self.rng.random_range(0..8_000);
                 self.windows += 1;
                 let window = Maintenance {
+                    team: String::new(),
                     id: self.windows % 3,
                     nodes: [id, NodeId(1 + id.0 % NODES)].into(),
                     from_unix_ms: from,

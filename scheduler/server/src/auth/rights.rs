@@ -94,6 +94,7 @@ const RIGHTS: &[(&str, &[(&str, Right)])] = &[
             ("RemoveNode", AtLeast(Operator)),
             ("DeclareNodeOff", AtLeast(Operator)),
             ("Maintain", AtLeast(Operator)),
+            ("ReserveNodes", AtLeast(Operator)),
             ("CancelMaintenance", AtLeast(Operator)),
             ("Close", AtLeast(Admin)),
             ("Policy", AtLeast(Admin)),
@@ -196,7 +197,8 @@ pub(crate) mod tests {
         };
         let admin = ["Attach", "Tunnel", "GetBackup", "ReportFounding"];
         let operator = ["Close", "Policy", "CreateToken", "ListTokens", "RevokeToken", "UserAccess"];
-        let user = ["CordonNode", "RemoveNode", "DeclareNodeOff", "Maintain", "CancelMaintenance"];
+        let user =
+            ["CordonNode", "RemoveNode", "DeclareNodeOff", "Maintain", "ReserveNodes", "CancelMaintenance"];
         let sorted = |lists: &[&[&str]]| {
             let mut all: Vec<String> = lists.concat().into_iter().map(str::to_owned).collect();
             all.sort();

@@ -79,6 +79,7 @@ limits! {
         pins: Entries(16, Nested),
         on_node_loss: NAME,
         role: NAME,
+        reservation: NAME,
         roles: Entries(scheduler_core::MAX_ROLES, Nested),
     }
     Pin { path: PATH, snapshot: PATH }
@@ -109,7 +110,7 @@ limits! {
     TraceRequest { job: JOB, ranks: Entries(MAX_RANKS, Number) }
     StacksRequest { job: JOB, ranks: Entries(MAX_RANKS, Number) }
     ListJobsRequest { user: NAME, job_ids: Entries(200_000, Number), array_indices: Entries(10_000, Number) }
-    AccountsRequest { user: NAME, job: JOB }
+    AccountsRequest { user: NAME, job: JOB, account: NAME }
     LossesRequest { user: NAME }
     AuditRequest { about: JOB }
     InputChunk { job: JOB, data: Bytes(1 << 20) }
@@ -117,7 +118,7 @@ limits! {
     EnterJobData { job: JOB, purpose: REASON, data: DATA }
     CloseRequest { reason: REASON }
     CordonNodeRequest { reason: REASON }
-    Maintenance { node_ids: Entries(MAX_NODES, Number), reason: REASON }
+    Maintenance { node_ids: Entries(MAX_NODES, Number), reason: REASON, team: NAME }
     CreateTokenRequest { user: NAME }
     GetCallerRequest {}
     ListNodesRequest {}

@@ -56,6 +56,7 @@ pub(super) const METHODS: &[Method] = &[
     ("DeclareNodeOff", limited::<wire::DeclareNodeOffRequest>, None),
     ("ListMaintenance", limited::<wire::ListMaintenanceRequest>, None),
     ("Maintain", limited::<wire::Maintenance>, None),
+    ("ReserveNodes", limited::<wire::Maintenance>, None),
     ("CancelMaintenance", limited::<wire::CancelMaintenanceRequest>, None),
     ("Policy", limited::<wire::PolicyRequest>, None),
     ("Accounts", limited::<wire::AccountsRequest>, None),

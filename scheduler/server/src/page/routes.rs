@@ -313,7 +313,14 @@ async fn node_action(
         }
         "maintain" => {
             let (node_ids, from_unix_ms, until_unix_ms) = (vec![node_id], from, until);
-            let window = wire::Maintenance { id: 0, node_ids, from_unix_ms, until_unix_ms, reason };
+            let window = wire::Maintenance {
+                id: 0,
+                node_ids,
+                from_unix_ms,
+                until_unix_ms,
+                reason,
+                team: String::new(),
+            };
             session.site.service.maintain(session.ask("Maintain", window)?).await?;
             return found(&json!({}));
         }
