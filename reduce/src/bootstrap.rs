@@ -25,6 +25,7 @@ use crate::window::Window;
 use crate::wire::Wire;
 use firefly_net::{Channel, ChannelError, ChannelListener, ChannelOptions, connect_channel};
 use firefly_types::hash::fnv1a;
+use firefly_types::secret::to_hex;
 use firefly_types::{ClusterSecret, bugs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
@@ -41,6 +42,9 @@ const DIALLERS: usize = 8;
 /// How often a rank that waits to be dialled looks whether the group cannot be formed any more.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 const HELLO_MAGIC: [u8; 8] = *b"ffrhelo1";
+/// The next step for ranks whose secrets differ.
+pub(crate) const SECRET_ADVICE: &str =
+    "run all ranks in jobs of one user on one cluster, or give them the same FIREFLY_REDUCE_SECRET";
 
 /// What a rank tells the others about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,20 +55,22 @@ struct Card {
     /// Abstract name of its unix socket: random, so it is a nonce as well.
     socket: String,
     address: SocketAddr,
+    /// Identifies the rank's secret without revealing it, so that a mismatch has a clear error. Empty without a secret.
+    fingerprint: String,
     /// Rank 0's are the group's.
     options: Options,
 }
 
 impl Card {
     fn encode(&self) -> Vec<u8> {
-        let Self { node, zone, socket, address, options } = self;
-        format!("ffr6\n{node}\n{zone}\n{socket}\n{address}\n{options}").into_bytes()
+        let Self { node, zone, socket, address, fingerprint, options } = self;
+        format!("ffr7\n{node}\n{zone}\n{socket}\n{address}\n{fingerprint}\n{options}").into_bytes()
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(bytes).ok()?;
-        let mut lines = text.splitn(6, '\n');
-        if lines.next()? != "ffr6" {
+        let mut lines = text.splitn(7, '\n');
+        if lines.next()? != "ffr7" {
             return None;
         }
         Some(Self {
@@ -72,6 +78,7 @@ impl Card {
             zone: lines.next()?.to_owned(),
             socket: lines.next()?.to_owned(),
             address: lines.next()?.parse().ok()?,
+            fingerprint: lines.next()?.to_owned(),
             options: lines.next()?.parse().ok()?,
         })
     }
@@ -177,7 +184,6 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
     let us = names.us();
     let fail = |detail: String| ReduceError::bootstrap(format!("{us} cannot be formed: {detail}"));
     let key = |what: &str| format!("ffr/{group:016x}/{what}");
-    let secret = shared_secret(config, store, &key("secret"), deadline).map_err(|e| fail(e.to_string()))?;
 
     let socket = format!("firefly-reduce-{:032x}", rand::random::<u128>());
     let local_address = std::os::unix::net::SocketAddr::from_abstract_name(socket.as_bytes())
@@ -192,7 +198,10 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
     if node.contains('\n') || zone.contains('\n') {
         return Err(ReduceError::invalid("the node key and the zone must be one line each"));
     }
-    let card = Card { node, zone, socket, address: listener.local_addr(), options };
+    let fingerprint =
+        config.secret.as_ref().map(|secret| to_hex(&secret.prove(&[b"reduce fingerprint"])[..4]));
+    let fingerprint = fingerprint.unwrap_or_default();
+    let card = Card { node, zone, socket, address: listener.local_addr(), fingerprint, options };
     let card_key = |r: u32| key(&format!("r{r}"));
     store.set(&card_key(rank), &card.encode()).map_err(|e| fail(e.to_string()))?;
     let deck = CardExchange { store, key: &key, deadline };
@@ -221,6 +230,10 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
         return Err(fail(format!("group size mismatch: rank 0 has a group of {} ranks", cards.len())));
     }
     check_own_card(&cards, rank, &card).map_err(&fail)?;
+    if let Some(other) = cards.iter().position(|other| other.fingerprint != card.fingerprint) {
+        return Err(fail(format!("ranks {rank} and {other} have different secrets: {SECRET_ADVICE}")));
+    }
+    let secret = shared_secret(config, store, &key("secret"), deadline).map_err(|e| fail(e.to_string()))?;
     let tag = generation(&config.group, &cards);
     let options = cards[0].options.clone();
 
@@ -444,12 +457,13 @@ mod tests {
             zone: "east".into(),
             socket: "firefly-reduce-00".into(),
             address: "127.0.0.1:80".parse().unwrap(),
+            fingerprint: "0a1b2c3d".into(),
             options: Options::default(),
         };
         assert_eq!(Card::decode(&card.encode()), Some(card));
-        assert_eq!(Card::decode(b"ffr5\na\n\nb\n127.0.0.1:80\n0 1 all_reduce direct max"), None);
-        assert!(Card::decode(b"ffr6\na\n\nb\n127.0.0.1:80\n0 1 all_reduce direct max").is_some());
-        assert_eq!(Card::decode(b"ffr6\na\n\nb\nnowhere\n0 1 all_reduce direct max"), None);
+        assert_eq!(Card::decode(b"ffr6\na\n\nb\n127.0.0.1:80\n\n0 1 all_reduce direct max"), None);
+        assert!(Card::decode(b"ffr7\na\n\nb\n127.0.0.1:80\n\n0 1 all_reduce direct max").is_some());
+        assert_eq!(Card::decode(b"ffr7\na\n\nb\nnowhere\n\n0 1 all_reduce direct max"), None);
     }
 
     #[test]
@@ -459,6 +473,7 @@ mod tests {
             zone: String::new(),
             socket: socket.into(),
             address: "127.0.0.1:80".parse().unwrap(),
+            fingerprint: String::new(),
             options: Options::default(),
         };
         let first = generation("g", &[card("a"), card("b")]);

@@ -112,19 +112,18 @@ impl Meeting {
     }
 }
 
-/// The secret in `FIREFLY_JOB_SECRET`, if there is one.
+/// The secret in `FIREFLY_REDUCE_SECRET`, which all jobs of one user share, or else in `FIREFLY_JOB_SECRET`.
 pub fn secret_from_env() -> Result<Option<ClusterSecret>, ReduceError> {
-    match std::env::var("FIREFLY_JOB_SECRET") {
-        Err(_) => Ok(None),
-        Ok(text) if text.is_empty() => Ok(None),
-        Ok(text) => ClusterSecret::from_hex(text.trim())
-            .map(Some)
-            .ok_or_else(|| ReduceError::invalid("FIREFLY_JOB_SECRET must be 64 hexadecimal digits")),
-    }
+    let parse = |name: &str| {
+        let text = std::env::var(name).ok().filter(|text| !text.is_empty())?;
+        let invalid = || ReduceError::invalid(format!("{name} must be 64 hexadecimal digits"));
+        Some(ClusterSecret::from_hex(text.trim()).ok_or_else(invalid))
+    };
+    parse("FIREFLY_REDUCE_SECRET").or_else(|| parse("FIREFLY_JOB_SECRET")).transpose()
 }
 
-/// Groups formed from the environment by this process, by name: each gets a number, so that the
-/// second group of a job does not meet the first one's keys.
+/// Groups formed from the environment by this process, by rendezvous address: each gets a number, so that the
+/// second group there does not meet the first one's keys.
 static FORMED: LazyLock<Mutex<HashMap<String, u64>>> = LazyLock::new(Mutex::default);
 
 /// One group, seen from this rank. Dropping it leaves the group in order.
@@ -165,7 +164,7 @@ impl Communicator {
         }
         // Without a secret the rendezvous itself is open to whoever reaches the port.
         let secret = config.secret.clone().unwrap_or_else(|| {
-            tracing::warn!("no FIREFLY_JOB_SECRET: anyone who reaches the rendezvous may join the group");
+            tracing::warn!("no FIREFLY_REDUCE_SECRET: anyone who reaches the rendezvous may join the group");
             ClusterSecret::from_bytes([0; 32])
         });
         let address = format!("{}:{}", meeting.host, meeting.port);
@@ -179,7 +178,7 @@ impl Communicator {
 
     /// Forms the group that the environment describes: `RANK`, `WORLD_SIZE`, `MASTER_ADDR`,
     /// `MASTER_PORT`, `FIREFLY_NODE_ID`, `FIREFLY_BIND_ADDR` (see [`bind_address_from_env`]),
-    /// `FIREFLY_JOB_SECRET`, `FIREFLY_JOB_ID`, `FIREFLY_EPOCH`; what of these is missing, from `srun`'s variables. Without
+    /// the secret (see [`secret_from_env`]); what of these is missing, from `srun`'s variables. Without
     /// `WORLD_SIZE` and `srun` it is a group of one.
     pub fn from_env() -> Result<Self, ReduceError> {
         let number = |name: &str, default: u32| match std::env::var(name) {
@@ -191,19 +190,18 @@ impl Communicator {
         let task = slurm::task_from_env();
         let (rank, size) = task.as_ref().map_or((0, 1), |task| (task.rank, task.size));
         let mut config = Config::new(number("RANK", rank)?, number("WORLD_SIZE", size)?);
-        let or = |name: &str, default: &str| std::env::var(name).unwrap_or_else(|_| default.into());
-        let job = format!("job {} epoch {}", or("FIREFLY_JOB_ID", "0"), or("FIREFLY_EPOCH", "0"));
+        let meeting = Meeting::from_env();
         let count = {
             let mut formed = firefly_types::lock(&FORMED);
-            let count = formed.entry(job.clone()).or_default();
+            let count = formed.entry(format!("{}:{}", meeting.host, meeting.port)).or_default();
             *count += 1;
             *count
         };
-        config.group = format!("{job} group {count}");
+        config.group = format!("group {count}");
         config.secret = secret_from_env()?;
         config.bind_address = bind_address_from_env()?;
         config.node_key = node_key_from_env(config.rank);
-        Self::meet(&config, &Meeting::from_env())
+        Self::meet(&config, &meeting)
     }
 
     /// What all ranks of the group do alike.

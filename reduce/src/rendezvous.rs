@@ -4,6 +4,7 @@
 //! Frames (little-endian): a request is `op u8, timeout ms u64, key length u16, value length u32,
 //! key, value`; an answer is `status u8, value length u32, value`.
 
+use crate::bootstrap::SECRET_ADVICE;
 use crate::fork::{self, Guarded};
 use crate::store::{MemoryStore, Store, StoreError};
 use firefly_types::lock;
@@ -82,7 +83,7 @@ impl Rendezvous {
         let mut proof = [0; 32];
         stream
             .read_exact(&mut proof)
-            .map_err(|_| failed("authentication failed: the job's secret differs (FIREFLY_JOB_SECRET)"))?;
+            .map_err(|_| failed(format!("rank 0 rejected this rank's secret: {SECRET_ADVICE}")))?;
         if !secret.verify(&[b"rendezvous server", &theirs, &mine], &proof) {
             return Err(failed("it does not hold the job's secret"));
         }

@@ -190,8 +190,9 @@ typedef struct ffr_config {
     const char *node_key;       /* ranks with equal keys share memory, others use the network;
                                    NULL = one of its own under $NCCL_SHM_DISABLE=1, else
                                    $FIREFLY_NODE_ID, else host name and boot id */
-    const uint8_t *secret;      /* 32 bytes shared by the ranks; NULL = $FIREFLY_JOB_SECRET (64 hex
-                                   digits), else rank 0 makes one and publishes it in the store */
+    const uint8_t *secret;      /* 32 bytes shared by the ranks; NULL = $FIREFLY_REDUCE_SECRET (64
+                                   hex digits), else $FIREFLY_JOB_SECRET, else rank 0 makes one and
+                                   publishes it in the store */
     size_t secret_len;          /* 32, or 0 with NULL */
     const ffr_store *store;     /* NULL = built-in rendezvous at master_addr:master_port */
     const char *master_addr;    /* built-in rendezvous: rank 0 listens; NULL = $MASTER_ADDR, else

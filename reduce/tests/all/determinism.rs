@@ -395,7 +395,10 @@ fn ranks_meet_at_the_built_in_rendezvous() {
             std::env::set_var("RANK", rank.rank.to_string());
             std::env::set_var("WORLD_SIZE", rank.size.to_string());
             std::env::set_var("FIREFLY_NODE_ID", &rank.node);
-            std::env::set_var("FIREFLY_JOB_SECRET", "5a".repeat(32));
+            // Each rank is in another job of one user.
+            std::env::set_var("FIREFLY_JOB_ID", rank.rank.to_string());
+            std::env::set_var("FIREFLY_JOB_SECRET", rank.rank.to_string().repeat(64));
+            std::env::set_var("FIREFLY_REDUCE_SECRET", "5a".repeat(32));
             std::env::set_var("MASTER_ADDR", "127.0.0.1");
         }
         let port = if rank.rank == 0 {
@@ -408,7 +411,7 @@ fn ranks_meet_at_the_built_in_rendezvous() {
         };
         // SAFETY: as above.
         unsafe { std::env::set_var("MASTER_PORT", port.to_string()) };
-        // Two groups of one job, one after the other and at the same time.
+        // Two groups, one after the other and at the same time.
         let one = firefly_reduce::Communicator::from_env().unwrap();
         let two = firefly_reduce::Communicator::from_env().unwrap();
         for group in [&one, &two] {

@@ -2,7 +2,7 @@
 
 use crate::common::{FileStore, launch, world};
 use firefly_reduce::{Communicator, ReduceError, ReduceOp, Store, StoreError};
-use firefly_types::rank_status;
+use firefly_types::{ClusterSecret, rank_status};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::cell::Cell;
 use std::time::Duration;
@@ -43,6 +43,25 @@ fn many_nodes_need_no_higher_limit_of_descriptors_and_few_requests_to_the_store(
         assert_eq!(data, [12.0]);
         let limit = if rank.rank == 0 { rank.size + 4 } else { 4 };
         assert!(store.requests.get() <= limit, "{} requests", store.requests.get());
+    });
+}
+
+#[test]
+fn every_rank_names_different_secrets_as_the_cause() {
+    world("every_rank_names_different_secrets_as_the_cause", "aab", |rank| {
+        let secret = |byte| Some(ClusterSecret::from_bytes([byte; 32]));
+        for (name, odd_rank, odd_secret) in
+            [("local", 1, secret(2)), ("remote", 2, secret(2)), ("none", 1, None)]
+        {
+            let mut config = rank.config(name);
+            config.secret = if rank.rank == odd_rank { odd_secret } else { secret(1) };
+            let error =
+                Communicator::create(&config, &FileStore(rank.dir.clone())).err().unwrap().to_string();
+            assert!(
+                error.contains(&format!(" {odd_rank} ")) && error.contains("different secrets"),
+                "{error}"
+            );
+        }
     });
 }
 

@@ -4,7 +4,7 @@ use firefly_proto::scheduler::{Container, JobSpec};
 use scheduler_job::variables::{self, is_host_setting};
 
 /// The variables that belong to this command or to its enclosing job.
-const KEPT_BACK: [&str; 27] = [
+const KEPT_BACK: [&str; 28] = [
     variables::CODE_CHECK,
     variables::IN_CONTAINER,
     variables::MOUNT_SOURCE,
@@ -24,6 +24,7 @@ const KEPT_BACK: [&str; 27] = [
     "FIREFLY_EPOCH",
     firefly_types::attempts::ID_VARIABLE,
     "FIREFLY_JOB_SECRET",
+    variables::REDUCE_SECRET,
     "FIREFLY_JOB_NAME",
     "FIREFLY_CONTROL",
     "FIREFLY_RESUME_STEP",

@@ -6,8 +6,10 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 /// The variable that holds the secret with which a job's processes authenticate each other.
 pub const JOB_SECRET: &str = "FIREFLY_JOB_SECRET";
-/// The variables that may hold credentials for the cluster: the job's secret, its token, and a user token.
-pub(crate) const CREDENTIALS: [&str; 3] = [JOB_SECRET, "FIREFLY_JOB_TOKEN", "FIREFLY_TOKEN"];
+/// The variable that holds the secret with which the jobs of one user form ffreduce groups.
+pub const REDUCE_SECRET: &str = "FIREFLY_REDUCE_SECRET";
+/// The variables that may hold credentials for the cluster: those secrets, the job's token, and a user token.
+pub(crate) const CREDENTIALS: [&str; 4] = [JOB_SECRET, REDUCE_SECRET, "FIREFLY_JOB_TOKEN", "FIREFLY_TOKEN"];
 /// The variable that tells a job the source of the cluster's file system in the mount table.
 pub const MOUNT_SOURCE: &str = "FIREFLY_MOUNT_SOURCE";
 /// Lists the variables that are secret, separated by commas. Jobs get it too, so that the jobs that they submit keep

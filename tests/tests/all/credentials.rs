@@ -67,6 +67,26 @@ fn no_output_shows_a_jobs_credentials() {
 }
 
 #[test]
+fn only_the_jobs_of_one_user_share_a_reduce_secret() {
+    let cluster = Cluster::start();
+    let dir = cluster.dir();
+    // SAFETY: no arguments, no memory.
+    let ids = unsafe { format!("{}:{}", libc::geteuid(), libc::getegid()) };
+    let [ann, bob] = ["ann", "bob"].map(|name| create_token(&cluster, &[name, "--uid", &ids]));
+    let secret_of = |token: &str, inherited: &str| {
+        let program = "printenv FIREFLY_REDUCE_SECRET | tee value";
+        let line = ["run", "-w", dir.to_str().unwrap(), "sh", "-c", program];
+        let mut command = token_command(&cluster, dir, token, &line);
+        command.env("FIREFLY_REDUCE_SECRET", inherited);
+        assert_eq!(ran(command).ok().trim(), "***");
+        std::fs::read_to_string(dir.join("value")).unwrap().trim().to_owned()
+    };
+    let first = secret_of(&ann, "");
+    assert_eq!(secret_of(&ann, ""), first);
+    assert_ne!(secret_of(&bob, &first), first);
+}
+
+#[test]
 fn a_job_token_reaches_only_its_own_jobs_and_ends_with_the_user_token() {
     let cluster = Cluster::start();
     let dir = cluster.dir();
