@@ -14,7 +14,7 @@ use scheduler_core::{
     Maintenance, Node, NodeInfo, NodeState, Numbers, Order, Place, RankKey, RankReport, RankSlot, RankState,
     Reported, Role, Usage,
 };
-use scheduler_job::variables::CODE_CHECK;
+use scheduler_job::variables::{CODE_CHECK, REDUCE_SECRET};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tonic::Status;
@@ -667,6 +667,11 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
             // The agent refuses to start a rank whose secret variable has no value.
             let decrypt = |name: &String| Some((name.clone(), secrets::decrypt(secret, &job.spec, name)?));
             spec.env.extend(spec.secret_env.iter().filter_map(decrypt));
+            // As a secret variable, it is passed on and masked by an agent of 0.5.0 too.
+            if !spec.secret_env.iter().any(|name| name == REDUCE_SECRET) {
+                spec.secret_env.push(REDUCE_SECRET.into());
+                spec.env.entry(REDUCE_SECRET.into()).or_insert_with(|| reduce_secret(secret, &job.spec));
+            }
             // A variable, because an agent of 0.5.0 only passes it on.
             if let Some(since_ms) = job.code_in_use_since_ms() {
                 let digests = Vec::from_iter(saved.iter().flat_map(|s| &s.code_digests).map(u32::to_string));
@@ -766,6 +771,12 @@ fn millis(time: Duration) -> u32 {
 /// having written it anywhere.
 pub(crate) fn job_secret(secret: &ClusterSecret, job: u64, epoch: u32) -> String {
     let parts: [&[u8]; 3] = [b"firefly job secret v1", &job.to_be_bytes(), &epoch.to_be_bytes()];
+    ClusterSecret::from_bytes(secret.prove(&parts)).to_hex()
+}
+
+/// The secret with which all jobs of one user form ffreduce groups. It differs from [`job_secret`], which starts commands.
+fn reduce_secret(secret: &ClusterSecret, spec: &JobSpec) -> String {
+    let parts: [&[u8]; 3] = [b"firefly reduce secret v1", spec.user.as_bytes(), &spec.uid.to_be_bytes()];
     ClusterSecret::from_bytes(secret.prove(&parts)).to_hex()
 }
 
