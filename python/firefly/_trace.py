@@ -176,6 +176,9 @@ def pieces(text: str) -> list[str]:
 
 def record_arguments() -> None:
     """The jobs of an array have one command, so only their processes know how they differ."""
+    # The arguments of a Ray worker are Ray's internal options, which say nothing about the user's run.
+    if sys.argv and str(sys.argv[0]).endswith("/ray/_private/workers/default_worker.py"):
+        return
     names = os.environ.get("FIREFLY_SECRET_ENV", "").split(",")
     variables = dict(os.environ)
     names += [name for name in variables if _SECRET.search(name) and len(variables[name]) >= _MIN_GUESSED_LENGTH]

@@ -1,4 +1,4 @@
-"""Batched reads and writes on an fs3 mount, without a system call for each. See docs/ring.md."""
+"""Batched reads and writes on an fs3 mount, without a system call for each. See docs/mounting.md#ring-io."""
 
 import math
 import operator

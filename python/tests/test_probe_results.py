@@ -88,6 +88,17 @@ def test_each_optimizer_with_a_backward_pass_has_its_own_loss(ranks, tmp_path): 
     assert (set(values["backward loss"]), set(values["backward loss 2"])) == ({1}, {10})
 
 
+@pytest.mark.parametrize(("package", "is_recorded"), [("ray", False), ("own", True)])
+def test_the_options_of_a_ray_worker_are_not_recorded(ranks, tmp_path, package, is_recorded):  # noqa: F811
+    def program():
+        os.environ.update(FIREFLY_JOB_ID="1")
+        sys.argv = [f"/venv/{package}/_private/workers/default_worker.py", "--node-manager-port=1"]
+        train(*trainable())
+
+    ranks(program)
+    assert ("arguments" in dict(probed.tracks(tmp_path))) == is_recorded
+
+
 def test_arguments_are_recorded_without_secrets(ranks, tmp_path):  # noqa: F811
     def program():
         os.environ.update(FIREFLY_JOB_ID="1", FIREFLY_SECRET_ENV="OWN", OWN="hidden-1")

@@ -44,6 +44,7 @@ def follow(page, home, timeout=TIMEOUT_SECONDS):
     assert code == 0, f"block {len(outputs)} failed:\n{printed}"
     for (commands, expected), text in zip(steps, outputs, strict=True):
         assert all(line in text for line in expected), f"{commands}printed:{text}instead of: {expected}"
+    return outputs
 
 
 @pytest.fixture(autouse=True)
@@ -57,15 +58,28 @@ def test_tutorial(name, tmp_path):
     follow((ROOT / "docs" / name).read_text(encoding="utf-8"), tmp_path)
 
 
-@pytest.mark.slow
-def test_finetune_tutorial(tmp_path, monkeypatch):
+def cache_model(name, monkeypatch):
+    """A tutorial's network namespace cannot reach the hub, so it must find the files in the cache."""
     from huggingface_hub import constants, snapshot_download
 
-    # The tutorial's network namespace cannot reach the hub, so it must find the files in the cache.
-    snapshot_download("distilbert/distilgpt2", allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    snapshot_download(name, allow_patterns=["*.json", "*.txt", "model.safetensors"])
     monkeypatch.setenv("HF_HUB_CACHE", constants.HF_HUB_CACHE)
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+
+
+@pytest.mark.slow
+def test_finetune_tutorial(tmp_path, monkeypatch):
+    cache_model("distilbert/distilgpt2", monkeypatch)
     follow((ROOT / "docs/tutorial-finetune.md").read_text(encoding="utf-8"), tmp_path, 3 * TIMEOUT_SECONDS)
+
+
+@pytest.mark.slow
+def test_rl_tutorial(tmp_path, monkeypatch):
+    cache_model("HuggingFaceTB/SmolLM2-135M-Instruct", monkeypatch)
+    log = follow((ROOT / "docs/tutorial-rl.md").read_text(encoding="utf-8"), tmp_path, 2 * TIMEOUT_SECONDS)[-1]
+    # The trainer did each step once, and both servers sampled with its weights of that step.
+    assert re.findall(r"step (\d): reward \S+ mismatch (\S+)", log)[-8:] == [(str(n), "0.00") for n in range(1, 9)]
+    assert log.count("step 1: reward") == 1 and log.count("serving rollouts") == 2
 
 
 @pytest.mark.slow

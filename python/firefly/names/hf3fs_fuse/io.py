@@ -1,4 +1,4 @@
-"""The batched I/O of 3FS, as SGLang and vLLM use it. See docs/ring.md."""
+"""The batched I/O of 3FS, as SGLang and vLLM use it. See docs/mounting.md#ring-io."""
 
 from __future__ import annotations
 
