@@ -3,13 +3,14 @@
 python python/tests/scale_scripts.py 0 500      # prints the outcomes of these seeds
 """
 
+import copy
 import itertools
 import logging
 import random
 import sys
 import tempfile
 import warnings
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -135,18 +136,19 @@ class Slotted:
 
 
 def hidden_counter():
-    """Returns a function that counts its calls in a closure, a slot, a class attribute and an iterator."""
+    """Returns a function that counts its calls in a closure, a slot, a class attribute, an iterator and a new meter."""
 
     class Shared:
         calls = 0
 
-    calls, slotted, numbers = 0, Slotted(), itertools.count()
+    calls, slotted, numbers, meters = 0, Slotted(), itertools.count(), defaultdict(Shared)
     slotted.calls = 0
 
     def count():
         nonlocal calls
         calls, slotted.calls, Shared.calls = calls + 1, slotted.calls + 1, Shared.calls + 1
-        return calls + slotted.calls + Shared.calls + next(numbers)
+        meters["loss"].total = getattr(meters["loss"], "total", 0) + 1
+        return calls + slotted.calls + Shared.calls + next(numbers) + meters["loss"].total
 
     return count
 
@@ -449,8 +451,12 @@ def train(script, plan, losses, checkpoints=None, interruption="none", argument=
             averages.append(total / number)
             # Like a validation score, this improves in each epoch, but not among the finished epochs of a resume.
             best, bad = (running.steps, 0) if running.steps > best else (best, bad + 1)
+            if epoch == 1:
+                kept = copy.deepcopy(model.state_dict())
             if bad:
                 break
+    if script.feature == "early stopping":
+        model.load_state_dict({name: (each + kept[name]) / 2 for name, each in model.state_dict().items()})
     state = {name.removeprefix("module."): whole(value).double() for name, value in model.state_dict().items()}
     state |= {"averages": torch.tensor([sum(averages), best], dtype=torch.float64)}
     return state | {"rate": torch.tensor(optimizer.param_groups[0]["lr"]), "scale": torch.tensor(scaler.get_scale())}

@@ -5,7 +5,7 @@ import itertools
 import os
 import shutil
 from argparse import Namespace
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from contextlib import suppress
 
 import numpy
@@ -392,3 +392,55 @@ def test_totals_that_the_ranks_combine_are_refused_on_other_ranks(tmp_path):
     run(2, lambda rank: (combining(2), gathering(2)))
     run(1, resized)
     assert run(2, lambda rank: combining(None)) == [12, 12]
+
+
+def creating(plan, directory, stop):
+    """The loops create a meter, and the variable with the best weights."""
+    running, meters, outputs_seen = scale.start(plan), defaultdict(Callback), []
+    model, _ = running.shard(net(), sgd, functional.mse_loss)
+    for number in range(3):
+        for batch in epoch(running, checkpoints=directory):
+            outputs_seen.append(running.step(batch).repeat(2))
+            meters["loss"].calls += 1
+            pause(running, stop)
+        leave(running, stop)
+        if number == 0:
+            best = copy.deepcopy(model.state_dict())
+    model.load_state_dict(best)
+    return outputs(model), meters["loss"].calls, torch.cat(outputs_seen)
+
+
+def test_best_weights_meters_and_tensors_that_the_loops_create_continue(tmp_path):
+    def body(rank):
+        torch.testing.assert_close(resumed(creating, ("dp=2", "zero=3"), tmp_path, [2, 7]), creating("dp=2", None, None))
+
+    run(2, body)
+
+
+def averaging(plan, directory, stop):
+    """It starts an average after a warm-up, keeps its best model, and computes a metric from each epoch's results."""
+    running, average, metrics = scale.start(plan), None, []
+    model, _ = running.shard(net(), sgd, functional.mse_loss)
+    for number in range(3):
+        results = []
+        for batch in epoch(running, checkpoints=directory):
+            results.append(running.step(batch).repeat(2))
+            if running.steps == 4:
+                average = copy.deepcopy(model).eval().requires_grad_(False)
+            for mean, param in zip(average.parameters(), model.parameters(), strict=True) if average else ():
+                mean.lerp_(param.detach(), 0.3)
+            if running.steps == 1:
+                best = copy.deepcopy(model)
+            pause(running, stop)
+        leave(running, stop)
+        metrics.append(torch.cat(results).sum().item() + number)
+    return average.training, outputs(average, best), metrics
+
+
+def test_models_that_the_loops_copy_and_the_results_of_an_epoch_continue(tmp_path):
+    def body(rank):
+        torch.testing.assert_close(
+            resumed(averaging, ("dp=2", "dp=2"), tmp_path, [6, 8]), averaging("dp=2", None, None)
+        )
+
+    run(2, body)

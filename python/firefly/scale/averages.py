@@ -1,5 +1,6 @@
 """The script's own copies of weights. Checkpoints include those that change, such as a moving average."""
 
+import re
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Container, Mapping, Sequence
@@ -19,8 +20,8 @@ from torch.utils._pytree import tree_leaves
 
 from firefly.checkpoint.state import Varying, named_tensors
 
-from .counters import Counters
 from .ddp import inner
+from .held import Held, Variable
 from .plan import PlanError
 from .tree import local, sampled_checksum
 from .variables import Path, attributes, find_paths, name_of, unique, value_at
@@ -29,14 +30,15 @@ __all__ = ["Averages"]
 
 # Longer lists hold data, and not copies of parameters.
 _MAX_TENSORS = 100_000
+_SCOPE = re.compile(r"^(__main__|\w+\(\))/")
 
 
 class Averages(Varying):
     """The modules, and the lists and dictionaries of tensors, that the script's variables lead to."""
 
-    def __init__(self, counters: Counters) -> None:
+    def __init__(self, held: Held) -> None:
         self._known: dict[str, _Copy] = {}
-        self._counters, self._searched = counters, False
+        self._held, self._searched = held, False
 
     def find(self, sharded: Container[nn.Module], models: Sequence[nn.Module], also: Mapping[str, Any]) -> None:
         """Looks through the script's variables at the start of a loop."""
@@ -54,6 +56,7 @@ class Averages(Varying):
             return is_copy(_tensors(value))
 
         self._models, self._is_copy = models, lambda value: wanted(value) and is_copy(_tensors(value))
+        self._keys = [*map(_names, models)]
         self._add_declared()
         found = list(find_paths(wanted, named, (Optimizer,)))
         modules = [value for _, value in found if isinstance(value, nn.Module)]
@@ -68,13 +71,16 @@ class Averages(Varying):
                 self._known[unique(name_of(path), self._known)] = _Copy(path, value, is_first)
 
     def _add_declared(self) -> None:
-        """Adds the copies that the script has put into variables that were None, such as its best weights."""
+        """Adds the copies that the script has put into variables that were None or new, such as its best weights."""
         self._known = {name: each for name, each in self._known.items() if each.tensors()}
-        for variable in self._counters.declared():
-            value, path = variable.value, variable.path[1:]
+        for path, value, start, _ in self._declared():
             is_new = value is not None and not any(each.current() is value for each in self._known.values())
-            if is_new and self._is_copy(value):
-                self._known[name_of(path)] = _Copy(path, value, is_early=True, has_changed=True)
+            # A resume can create only a whole copy of a model, and other new variables are usually temporary.
+            if is_new and self._is_copy(value) and (not start.is_added or _names(value) in self._keys):
+                self._known[name_of(path)] = _Copy(path[1:], value, is_early=True, has_changed=True)
+
+    def _declared(self) -> list[Variable]:
+        return [each for each in self._held.variables() if each.start.scalar is None]
 
     def entries(self) -> dict[str, Any]:
         self._add_declared()
@@ -83,20 +89,21 @@ class Averages(Varying):
 
     def targets(self, saved: set[str]) -> dict[str, Any]:
         names = {name.partition(".")[0] for name in saved}
-        for variable in self._counters.declared():
-            if variable.value is None and (name := name_of(variable.path[1:])) in names:
+        self._held.expect_names(names)
+        for variable in self._declared():
+            if variable.value is None and (name := name_of(variable.path)) in names:
+                own = {each.removeprefix(f"{name}.") for each in saved if each.startswith(f"{name}.")}
                 for model in self._models:
-                    state = (inner(model) if f"{name}.unwrapped" in saved else model).state_dict()
-                    if all(f"{name}.weights.{key.removeprefix('module.')}" in saved for key in state):
-                        variable.assign(deepcopy(state))
+                    if (copy := _recreated(model, own)) is not None:
+                        variable.assign(copy)
         self._add_declared()
         targets = {name: each.state([]) for name, each in self._known.items() if name in names}
         missing = sorted(names - set(targets))
         # A script may keep its average only on rank 0.
         if dist.get_rank() == 0 and missing:
             raise PlanError(
-                f"cannot resume the run: the checkpoint has the weights of `{missing[0]}`, but the script has no such "
-                "variable yet, or it is still empty. Create and fill it before the first run.batches loop"
+                f"cannot resume the run: the checkpoint has the weights of `{_SCOPE.sub('', missing[0])}`, but the script "
+                "has no such variable yet, or it is still empty. Create and fill it before the first run.batches loop"
             )
         return targets
 
@@ -141,8 +148,15 @@ class _Copy:
         # Under `dp`, the names of a model's parameters have DDP's prefix.
         held = {str(key).removeprefix("module."): each for key, each in _held(value).items()}
         state = {"weights": named_tensors(value) if isinstance(value, nn.Module) else held, "counters": counters}
-        unwrapped = held.keys() == _held(value).keys() and any(each is not inner(each) for each in models)
-        return state | {"unwrapped": True} if unwrapped else state
+        if isinstance(value, nn.Module):
+            trains = any(param.requires_grad for param in value.parameters())
+            marks = {_class_mark(value): True, "frozen": not trains, "evaluating": not value.training}
+            is_bare = value is inner(value)
+        else:
+            marks, is_bare = {"dictionary": True}, held.keys() == _held(value).keys()
+        marks["unwrapped"] = is_bare and any(each is not inner(each) for each in models)
+        # `_recreated` runs before any value is loaded, and so sees only the names.
+        return state | {mark: True for mark, applies in marks.items() if applies and models}
 
     def install(self, counters: list[Any]) -> None:
         self._checksum = None
@@ -175,6 +189,26 @@ def _held(value: Any) -> dict[Any, torch.Tensor]:
             return {}
         held[key] = each
     return held
+
+
+def _recreated(model: nn.Module, saved: set[str]) -> Any:
+    """Returns a copy of a model or of its `state_dict()`, if that is what the entries `saved` are from."""
+    source = inner(model) if "unwrapped" in saved else model
+    if any(f"weights.{name}" not in saved for name in _names(model)):
+        return None
+    if _class_mark(model) not in saved:
+        return deepcopy(source.state_dict()) if "dictionary" in saved else None
+    copy = deepcopy(source).train("evaluating" not in saved)
+    return copy.requires_grad_(False) if "frozen" in saved else copy
+
+
+def _class_mark(module: nn.Module) -> str:
+    return f"class {type(inner(module)).__name__}"
+
+
+def _names(value: Any) -> set[str]:
+    held = value.state_dict() if isinstance(value, nn.Module) else _held(value)
+    return {str(key).removeprefix("module.") for key in held}
 
 
 def _tensors(value: Any) -> list[torch.Tensor]:

@@ -1,6 +1,7 @@
 """The script's own values, such as a step counter, the best loss or a short history, in checkpoints."""
 
 import json
+import math
 import warnings
 import zlib
 from collections import deque
@@ -23,7 +24,7 @@ __all__ = ["Counters"]
 _log = get_logger("firefly.scale")
 
 # A larger tensor that appears only during the loop is data, or an activation that the script keeps to look at.
-_MAX_NEW_ELEMENTS = 1 << 20
+_MAX_NEW_ELEMENTS, _MAX_COLLECTED = 1 << 20, 1000
 # The history has a summary of each variable for each epoch, so these must be short.
 _MAX_SUMMARY_ITEMS = 100
 
@@ -33,8 +34,8 @@ class Counters(Varying):
 
     A value is restored only if it began the same in both runs, which a time or a new setting does not."""
 
-    def __init__(self, device: torch.device, dp: int) -> None:
-        self._device, self._ranks, self._held = device, [dp, dist.get_world_size()], Held()
+    def __init__(self, held: Held, device: torch.device, dp: int) -> None:
+        self._device, self._ranks, self._held = device, [dp, dist.get_world_size()], held
         self._loaded: dict[str, Any] = {}
         # The summaries of the variables when they were first found, and at the start of the current loop.
         self._first: dict[str, Any] = {}
@@ -50,10 +51,6 @@ class Counters(Varying):
         self._settings = json.dumps({name: _checksum(each) for name, each in self._first.items()})
         self._history, self._before = history, json.dumps(self._changed(summaries))
 
-    def declared(self) -> list[Variable]:
-        """Returns the variables that began as None."""
-        return [each for each in self._held.variables() if each.start.scalar is None and not each.start.is_added]
-
     def record(self, epoch: int) -> None:
         """Notes the variables at the end of a loop, for `replay`."""
         before, after, known = json.loads(self._before), self._changed(self._summaries()), self._named()
@@ -65,7 +62,8 @@ class Counters(Varying):
             # The loop of a finished epoch writes an in-memory checkpoint to disk before the variables are restored.
             return self._keyed(self._loaded)
         changes: dict[str, Any] = {}
-        found = {"changes": [changes, self._ranks, self._settings, self._before, [*self._history.items()]]}
+        found: dict[str, Any] = {}
+        found["changes"] = [changes, self._ranks, self._settings, self._before, [*self._history.items()]]
         for path, value, start, _ in self._held.variables():
             if value is start.scalar:
                 continue
@@ -76,6 +74,9 @@ class Counters(Varying):
                     changes[name] = change | {"large": True}
                 elif start.has_changed(value):
                     changes[name], found[name] = change | {"cpu": value.is_cpu}, value.detach()
+            elif start.began == [] and _is_collection(value):
+                changes[name] = change | {"cpu": value[0].is_cpu, "shapes": [[*each.shape] for each in value]}
+                found[name] = torch.cat([each.detach().flatten() for each in value])
             elif not is_small(value):
                 changes |= {} if start.began is None else {name: change}
             elif (now := encoded(value)) != start.began:
@@ -134,29 +135,31 @@ class Counters(Varying):
                 summary = recorded
             elif name in self._derived or (summary == recorded and name not in self._unreliable):
                 continue
-            elif type(old) is type(saved := self._changes.get(name, {}).get("value", old)) is list:
+            elif type(old) is list:
                 # A history keeps its length, because the script may index it by the epoch.
-                old[:] = decode(saved)[: len(old)]
+                old[:] = saved[: len(old)] if type(saved := self._saved(name)) is list else old
                 continue
             else:
                 self._unreliable.add(name)
                 summary = self._first.get(name, after.get(name))
-            if summary and "checksum" not in summary and type(summary.get("value")) is not bool:
-                variable.assign(refill(old, _expanded(summary, self._device), variable.start.id == id(old)))
+            if summary and type(summary.get("value")) is not bool:
+                # An epoch's predictions are too large for the record, so those of the checkpoint stand in.
+                value = self._saved(name) if "omitted" in summary else _expanded(summary, self._device)
+                if value is not None or "value" in summary:
+                    variable.assign(refill(old, value, variable.start.id == id(old)))
 
     def restore(self, named: list[Any]) -> None:
         """Sets the variables to the loaded values. Only the loop that saved them may, because one may be its epoch.
 
         named  the objects in `also=`, which the checkpoint has in any case"""
-        loaded, self._loaded = self._loaded, {}
-        if not loaded:
+        if not self._loaded:
             return
         changes, counting, before = self._changes, set(loop_variables()), json.loads(self._before)
-        self._held.expect([each["path"] for each in changes.values() if each["added"]])
+        missing = self._held.expect([each["path"] for each in changes.values() if each["added"]])
         # An object whose large tensor is missing must not get the numbers that say what it has cached.
         caches = {each["path"][:-1] for each in changes.values() if "large" in each and not each["added"]}
         source = Source()
-        restored, lost, switches = [], [], source.switches()
+        restored, lost, switches = [], [".".join(map(str, each[1:-1])) for each in missing], source.switches()
         for name, variable in self._named().items():
             path, old, start, owner = variable
             label, change = ".".join(map(str, path[1:])), changes.get(name)
@@ -170,7 +173,7 @@ class Counters(Varying):
             if change["began"] != start.began or (isinstance(owner, torch.nn.Module) and path[:-1] in caches):
                 continue
             is_flag = start.is_flag or type(change.get("value")) is bool
-            if (name not in loaded and "value" not in change) or (is_flag and source_name(path) not in switches):
+            if (name not in self._loaded and "value" not in change) or (is_flag and source_name(path) not in switches):
                 if isinstance(old, list | deque | set) and any(old is each for each in named):
                     continue
                 if isinstance(old, list | deque) and not start.is_added:
@@ -178,8 +181,7 @@ class Counters(Varying):
                     refill(old, decode(start.began))
                 lost += [] if start.is_added or "large" in change else [label]
                 continue
-            device = "cpu" if change.get("cpu") else self._device
-            value = loaded[name].to(device) if name in loaded else decode(change["value"])
+            value = self._saved(name) if name in changes else decode(start.began)
             if name in self._derived and _summary(value) == before.get(name, self._first.get(name)):
                 continue
             if path in counting:
@@ -191,15 +193,16 @@ class Counters(Varying):
             variable.assign(refill(old, value, change["in place"]))
             if not (start.is_added and len(path) == 2):
                 restored.append(f"{label}={value:.6g}" if type(value) in (int, float) else label)
+        self._loaded = {}
         if restored and dist.get_rank() == 0:
             _log.info("restored the script's variables %s", ", ".join(dict.fromkeys(restored)))
         lost += sorted(name.rpartition(".")[2] for name in self._held.iterators & source.advanced())
         if lost and dist.get_rank() == 0:
             warnings.warn(
                 f"the resumed script starts again with {', '.join(dict.fromkeys(lost))}, which had changed before the "
-                "checkpoint. A resume skips Booleans that guard an action, iterators, long strings, and containers that "
-                "are long or hold tensors. If the training depends on one, compute it from run.steps, or pass the "
-                "container in `also=`",
+                "checkpoint. A resume skips Booleans that guard an action, iterators, long strings, large containers, "
+                "and objects that the loop creates. If the training depends on one, compute it from run.steps, or pass "
+                "the container in `also=`",
                 stacklevel=5,
             )
 
@@ -207,7 +210,7 @@ class Counters(Varying):
         """A rank's total may be a sum, a mean or a maximum over its samples, so it cannot be divided among others."""
         combined, before = Source().combined(), json.loads(self._before)
         for name, change in self._changes.items():
-            value = decode(change["value"]) if "value" in change else self._loaded.get(name)
+            value = self._saved(name)
             is_running = value is not None and not change["added"] and _summary(value) != before.get(name)
             if is_running and source_name(change["path"]) in combined:
                 label = ".".join(map(str, change["path"][1:]))
@@ -216,6 +219,14 @@ class Counters(Varying):
                     "and the script combines them later, so that parts would be lost or counted twice. Resume on as "
                     f"many ranks, or combine them in each step, as in `{label} += sum(run.gather(part))`"
                 )
+
+    def _saved(self, name: str) -> Any:
+        """Returns a variable's value in the checkpoint, or None if it has none."""
+        change = self._changes.get(name, {})
+        if name not in self._loaded:
+            return decode(change.get("value"))
+        value, shapes = self._loaded[name].to("cpu" if change["cpu"] else self._device), change.get("shapes")
+        return [*map(torch.reshape, value.split([*map(math.prod, shapes)]), shapes)] if shapes else value
 
     def _named(self) -> dict[str, Variable]:
         return {name_of(each.path): each for each in self._held.variables()}
@@ -239,7 +250,9 @@ def _summary(value: Any) -> dict[str, Any] | None:
             return {"mean": _summary(sum(value) / len(value)), "length": len(value)}
     if is_short:
         return {"value": encoded(value)}
-    return {"checksum": _checksum(encoded(value))} if is_small(value) else None
+    if is_small(value):
+        return {"omitted": _checksum(encoded(value))}
+    return {"omitted": len(value)} if type(value) is list else None
 
 
 def _expanded(summary: dict[str, Any], device: torch.device) -> Any:
@@ -247,6 +260,13 @@ def _expanded(summary: dict[str, Any], device: torch.device) -> Any:
         values, dtype, is_cpu = decode(summary["tensor"])
         return torch.tensor(values, dtype=dtype, device="cpu" if is_cpu else device)
     return [_expanded(summary["mean"], device)] * summary["length"] if "mean" in summary else decode(summary["value"])
+
+
+def _is_collection(value: Any) -> bool:
+    """Returns whether a value is a short list of small tensors of one type, such as an epoch's predictions."""
+    if type(value) is not list or len(value) > _MAX_COLLECTED or not all(map(is_plain, value)):
+        return False
+    return len({(x.dtype, x.device) for x in value}) == 1 and sum(map(torch.numel, value)) <= _MAX_NEW_ELEMENTS
 
 
 def _is_loss(value: Any) -> bool:

@@ -5,8 +5,8 @@ import dis
 import itertools
 import sys
 from argparse import Namespace
-from collections import deque
-from collections.abc import Iterator
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Iterator
 from copy import copy
 from types import FrameType, FunctionType, GeneratorType, SimpleNamespace
 from typing import Any, NamedTuple
@@ -20,7 +20,18 @@ from firefly.checkpoint.values import encode
 from .dataflow import version
 from .source import source_name
 from .tree import sampled_checksum
-from .variables import Path, assign, callers, entered, is_script, is_script_object, items_of, locals_of, script_modules
+from .variables import (
+    Path,
+    assign,
+    callers,
+    entered,
+    is_script,
+    is_script_object,
+    items_of,
+    locals_of,
+    name_of,
+    script_modules,
+)
 
 __all__ = ["Held", "Start", "Variable", "encoded", "is_plain", "is_small", "loop_variables", "refill"]
 
@@ -140,9 +151,12 @@ class Held:
             if (new := items.keys() - node.keys) and (len(path) == 1 or _can_grow(owner)):
                 node.keys |= new
                 added = [key for key in items if key in new and _can_add(key, items[key], len(path) == 1)]
-                # Attributes that appear together usually belong together.
-                if len(added) == len(new) or len(path) == 1 or isinstance(owner, dict):
+                # Attributes that an object gains together, as in a lazy setup, are useless without each other.
+                if len(added) == len(new) or new == node.keys or len(path) == 1 or isinstance(owner, dict):
                     node.starts |= {key: Start(is_added=True) for key in added if key not in node.starts}
+                for key in items if len(path) > 1 and isinstance(owner, dict) else ():
+                    if key in new and key not in added and type(key) in (str, int) and _can_grow(items[key]):
+                        node.owners.setdefault(key, _Owner())
             found += [
                 Variable((*path, key), items.get(key), start, owner)
                 for key, start in node.starts.items()
@@ -150,12 +164,28 @@ class Held:
             ]
         return found
 
-    def expect(self, paths: list[Path]) -> None:
-        """Adds the variables that the saved run had created during its loops."""
-        owners = {path: node for path, node, _, _ in self._owners()}
+    def expect(self, paths: list[Path]) -> list[Path]:
+        """Adds the variables that the saved run had created. Returns those of objects that a dictionary still lacks."""
+        missing, owners = [], self._by_path()
         for path in paths:
-            if node := owners.get(path[:-1]):
-                node.starts.setdefault(path[-1], Start(is_added=True))
+            if path[:-1] not in owners and len(path) > 3 and path[:-2] in owners:
+                node, holder = owners[path[:-2]]
+                if isinstance(holder, defaultdict) and holder.default_factory and _can_grow(holder[path[-2]]):
+                    owners[path[:-1]] = node.owners.setdefault(path[-2], _Owner()), holder[path[-2]]
+                elif isinstance(holder, dict):
+                    missing.append(path)
+            if path[:-1] in owners:
+                owners[path[:-1]][0].starts.setdefault(path[-1], Start(is_added=True))
+        return missing
+
+    def expect_names(self, names: Iterable[str]) -> None:
+        """Like `expect`, for the results of `name_of`."""
+        owners = {name_of(path): path for path in self._by_path()}
+        parts = (name.rpartition("/") for name in names)
+        self.expect([(*owners[owner], key) for owner, _, key in parts if owner in owners])
+
+    def _by_path(self) -> dict[Path, tuple[_Owner, Any]]:
+        return {path: (node, owner) for path, node, owner, _ in self._owners()}
 
     def _owners(self) -> Iterator[tuple[Path, _Owner, Any, dict[Any, Any]]]:
         scopes = self._scopes()
@@ -210,6 +240,10 @@ def _is_other_iterator(value: Any) -> bool:
 def _can_add(key: Any, value: Any, is_scope: bool) -> bool:
     if type(key) not in (str, int) or (is_scope and type(value) is str):
         return False
+    # `Averages` saves these if they are copies of a model.
+    held = value.values() if type(value) in (dict, OrderedDict) else ()
+    if issubclass(type(value), nn.Module) or any(issubclass(type(each), torch.Tensor) for each in held):
+        return True
     return value.numel() == 1 if is_plain(value) else is_small(value)
 
 

@@ -99,7 +99,7 @@ class FoundState(Varying):
             if name in first and (new := _changed(first[name], self._first[name], _state_of(owner))):
                 _load(owner, new)
                 shown = ", ".join(f"{key}={each}" for key, each in new.items() if not key.startswith("_"))
-                if shown not in self._reported and dist.get_rank() == 0:
+                if shown and shown not in self._reported and dist.get_rank() == 0:
                     _log.info("the script has changed its settings since the checkpoint; continuing with %s", shown)
                 self._reported.add(shown)
 

@@ -483,12 +483,13 @@ class Run:
         """Returns the state that the script need not name, by its names in a checkpoint."""
         from .averages import Averages
         from .counters import Counters
+        from .held import Held
         from .resume import FoundState, Generators, LoopCount, PendingGradients, RateHistory, Switches
 
         state = self._found
         if not state:
-            counters = Counters(self.device, self.plan.dp)
-            state |= {"found": FoundState(), "averages": Averages(counters), "counters": counters}
+            state |= {"found": FoundState(), "averages": Averages(held := Held())}
+            state["counters"] = Counters(held, self.device, self.plan.dp)
             state["generators"] = Generators()
         state["found"].find({each.optimizer: names_of(each.parts) for each in self._trained}, also or {})
         state["counters"].find(cursor.history, is_first=cursor.checkpointer is None)
