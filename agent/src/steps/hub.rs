@@ -10,7 +10,7 @@ use firefly_types::lock;
 use scheduler_job::steps::handshake::{self, Stream};
 use scheduler_job::steps::wire::{self, Frame, Granted, Message, StepInfo};
 use scheduler_job::steps::{JobContext, NAME_VARIABLES, Want, environment, records};
-use scheduler_job::variables::INPUT_FILE;
+use scheduler_job::variables::{INPUT_FILE, ROLE};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
@@ -76,6 +76,13 @@ impl State {
     }
 }
 
+/// The launcher's values of the variables that a script may override.
+fn defaults(context: &JobContext) -> BTreeMap<String, String> {
+    let is_launchers = |name: &&str| !context.settings.exported.iter().any(|exported| exported == name);
+    let value = |name: &str| Some((name.to_owned(), context.own.get(name)?.clone()));
+    environment::overridable().filter(is_launchers).filter_map(value).collect()
+}
+
 /// Runs the script; returns its exit code.
 pub(super) async fn run(context: JobContext, script: Vec<OsString>) -> io::Result<i32> {
     let context = Arc::new(context);
@@ -113,6 +120,7 @@ pub(super) async fn run(context: JobContext, script: Vec<OsString>) -> io::Resul
             |e: io::Error| io::Error::new(e.kind(), format!("cannot read the input file {file}: {e}"));
         command.stdin(std::fs::File::open(file).map_err(unreadable)?);
     }
+    command.envs(context.own.contains_key(ROLE).then(|| environment::defaults_variable(&defaults(&context))));
     let mut child = match command.args(arguments).env("PATH", path).spawn() {
         Ok(child) => child,
         Err(e) => {
@@ -341,7 +349,6 @@ impl Hub {
             |name: &str| self.context.own.get(name).map(|value| (name.to_owned(), value.clone()));
         let first = ranks.first().copied().unwrap_or(0);
         let settings = &self.context.settings;
-        let is_launchers = |name: &&str| !settings.exported.iter().any(|exported| exported == name);
         let address = match lock(&self.state).addresses.get(&first) {
             Some(address) if first >= settings.layout.ranks_per_node => address.clone(),
             _ => settings.master_address.clone(),
@@ -367,7 +374,8 @@ impl Hub {
             ranks_per_node: settings.layout.ranks_per_node,
             address,
             port: claim.port(),
-            launcher_env: environment::overridable().filter(is_launchers).filter_map(launcher_env).collect(),
+            launcher_env: defaults(&self.context),
+            hosts: Vec::new(),
         };
         wire::write(&mut stream, &Message::Granted(granted).into()).await?;
         loop {

@@ -108,6 +108,23 @@ sleeper -N2
 timeout=15
 batch -N2 <<<'echo beside'
 
+#### nodes-shared-with-gpu-counts
+sleeper -N2 --gres gpu:1 --mem 100M
+squeue -h -o %C
+sinfo -h -N -o "%N %t %C"
+batch -N2 --gres gpu:1 --mem 200M <<'END'
+variables SLURM_JOB_CPUS_PER_NODE SLURM_MEM_PER_NODE SLURM_JOB_GPUS
+srun bash -c "variables SLURM_PROCID SLURM_CPUS_ON_NODE SLURM_GPUS_ON_NODE" | sort
+srun --mem 300M true || echo refused
+srun --gres gpu:2 true || echo refused
+END
+sacct -nXP -j "$J" -o AllocTRES | tr , "\n" | grep -v ^billing
+
+#### nodes-shared-without-gpus
+sleeper -N2 --gres none
+batch -N2 --gpus 0 <<<"srun bash -c 'variables SLURM_GPUS_ON_NODE'"
+sacct -nXP -j "$J" -o NCPUS
+
 #### step-subsets
 batch -N2 --ntasks-per-node 2 <<'END'
 srun hostname | wc -l

@@ -1,5 +1,6 @@
 //! The Slurm-compatible commands, invoked through their own names.
 
+mod components;
 mod control;
 mod mpi;
 mod options;

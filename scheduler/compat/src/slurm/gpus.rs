@@ -16,7 +16,7 @@ pub(super) struct GpuOptions {
     /// GPUs per task, as N or TYPE:N; each task sees only its own
     #[arg(long)]
     gpus_per_task: Option<String>,
-    /// GPUs per node, as gpu:N or gpu:TYPE:N
+    /// GPUs per node, as gpu:N or gpu:TYPE:N; or a share of one GPU, as mps:PERCENT
     #[arg(long)]
     gres: Option<String>,
     /// single:TASKS or per_task:GPUS; with `none`, the tasks on a node share the GPUs of --gpus-per-task
@@ -56,6 +56,8 @@ pub(super) struct Request {
     /// Only those of GPUs.
     pub(super) counts: Counts,
     pub(super) gpu_type: String,
+    /// Thousandths of one GPU.
+    pub(super) share: u32,
 }
 
 impl GpuOptions {
@@ -73,6 +75,11 @@ impl GpuOptions {
         ]
     }
 
+    /// Whether an option states the number of GPUs, which may be 0.
+    pub(super) fn has_count(&self) -> bool {
+        [&self.gpus, &self.gpus_per_node, &self.gpus_per_task, &self.gres].iter().any(|text| text.is_some())
+    }
+
     /// `srun` gives `--gres` precedence over `--gpus-per-node`, unlike `sbatch`.
     pub(super) fn prefer_gres(&mut self) {
         self.gpus_per_node.take_if(|_| self.gres.is_some());
@@ -84,6 +91,8 @@ impl GpuOptions {
         let (total, per_node, per_task) =
             (count(&self.gpus)?, count(&self.gpus_per_node)?, count(&self.gpus_per_task)?);
         let gres = self.gres.as_deref().map(|list| request.count_among(list)).transpose()?;
+        // A step sees its job's share without a request.
+        let gres = gres.filter(|count| *count > 0 || request.share == 0);
         if let Some((gres, _)) =
             gres.zip(per_node).filter(|(gres, per_node)| !is_step && (1..*per_node).contains(gres))
         {
@@ -138,6 +147,23 @@ impl Request {
             match resource.trim_start_matches("gres:").trim_start_matches("gres/") {
                 gpu if gpu.split([':', '=']).next() == Some("gpu") => {
                     count = count.saturating_add(self.count(gpu)?)
+                }
+                mps if let Some(percent) = mps.strip_prefix("mps:") => match percent.parse::<u32>() {
+                    Ok(100) => count = count.saturating_add(1),
+                    Ok(percent @ 1..100) => self.share = percent * 10,
+                    _ => {
+                        return Err(refusal(
+                            &format!("--gres={resource}"),
+                            "use mps:1 to mps:100, in percent",
+                        ));
+                    }
+                },
+                shard if shard.split([':', '=']).next() == Some("shard") => {
+                    let message = format!(
+                        "--gres={resource} is not supported, because GPUs have no fixed number of shards: request \
+                         a percentage of one GPU, such as --gres=mps:25"
+                    );
+                    return Err(Usage(message).into());
                 }
                 _ => {
                     let message = format!(

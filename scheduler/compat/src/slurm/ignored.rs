@@ -14,7 +14,7 @@ const HINTS: &str = "acctg-freq= bell compress cpu-bind= cpu_bind= cpu-freq= del
 /// Names as in [`HINTS`], and what to do instead.
 const REFUSED: [(&str, &str); 12] = [
     (
-        "batch= cluster-constraint= contiguous mcs-label= reservation=",
+        "batch= cluster-constraint= contiguous mcs-label=",
         "select nodes with --partition, --nodelist or --constraint",
     ),
     (
@@ -34,10 +34,7 @@ const REFUSED: [(&str, &str); 12] = [
     ("export-file= get-user-env preserve-env", "pass variables with --export"),
     ("gid= uid=", "submit the job as that user"),
     ("accel-bind=", "use --gpus-per-task"),
-    (
-        "het-group= kill-command kill-on-invalid-dep= licenses= no-allocate no-kill reboot resv-ports x11",
-        "remove it",
-    ),
+    ("kill-command kill-on-invalid-dep= licenses= no-allocate no-kill reboot resv-ports x11", "remove it"),
 ];
 
 const SHORT: [(char, &str); 13] = [
@@ -59,7 +56,7 @@ const SHORT: [(char, &str); 13] = [
 /// Whether this value of a refused option asks for what Firefly does anyway.
 fn is_default(name: &str, value: &str) -> bool {
     match name {
-        "licenses" | "reservation" => value.is_empty(),
+        "licenses" => value.is_empty(),
         // The parts after the first are hints for CPU binding.
         "distribution" => matches!(value.split(':').next(), Some("block" | "*")) && !value.contains(','),
         "epilog" | "prolog" | "propagate" => value.eq_ignore_ascii_case("none"),
@@ -77,16 +74,6 @@ fn names(list: &'static str) -> impl Iterator<Item = &'static str> {
 /// The error for an option that is not implemented.
 pub(super) fn refusal(option: &str, advice: &str) -> anyhow::Error {
     Usage(format!("{option} is not supported, and ignoring it could change the job: {advice}")).into()
-}
-
-/// Refuses the `:` that separates the components of a heterogeneous job.
-pub(super) fn refuse_components(words: &[String]) -> Result<()> {
-    if words.iter().any(|word| word == ":") {
-        let message = "heterogeneous jobs and steps (`:`) are not supported: start one step for each program, or use \
-                       `srun --multi-prog`";
-        return Err(Usage(message.into()).into());
-    }
-    Ok(())
 }
 
 /// The options that were given and are not implemented.

@@ -62,9 +62,18 @@ impl FromStr for State {
     }
 }
 
-/// Comma-separated job IDs: `12`, `12_3`, `12_[0-7]`.
+/// Comma-separated job IDs: `12`, `12_3`, `12_[0-7]`, `12+1`.
 #[derive(Clone, Debug)]
-pub(super) struct Ids(pub(super) Vec<(u64, Option<Numbers>)>);
+pub(super) struct Ids(pub(super) Vec<(u64, Part)>);
+
+#[derive(Clone, Debug)]
+pub(super) enum Part {
+    Whole,
+    /// Jobs of an array.
+    Indices(Numbers),
+    /// A component of a heterogeneous job.
+    Component(u64),
+}
 
 impl FromStr for Ids {
     type Err = String;
@@ -73,11 +82,15 @@ impl FromStr for Ids {
         let one = |item: &str| {
             // `12.batch` is a job step, which selects the whole job.
             let item = item.split('.').next().unwrap_or(item);
-            let (id, numbers) = item.split_at(item.find(['_', '[']).unwrap_or(item.len()));
-            let id = id.parse::<JobId>().map_err(|_| "expected a job ID such as 12, 12_3 or 12_[0-7]")?;
+            let (id, numbers) = item.split_at(item.find(['_', '[', '+']).unwrap_or(item.len()));
+            let invalid = "expected a job ID such as 12, 12_3, 12_[0-7] or 12+1";
+            let id = id.parse::<JobId>().map_err(|_| invalid)?;
+            if let Some(offset) = numbers.strip_prefix('+') {
+                return Ok((id.0, Part::Component(offset.parse().map_err(|_| invalid)?)));
+            }
             let numbers =
                 numbers.trim_matches(['_', '[', ']']).split('%').next().filter(|_| !numbers.is_empty());
-            Ok((id.0, numbers.map(str::parse).transpose()?))
+            Ok((id.0, numbers.map(str::parse).transpose()?.map_or(Part::Whole, Part::Indices)))
         };
         hosts::items(text).map(one).collect::<Result<_, String>>().map(Self)
     }
@@ -98,7 +111,13 @@ pub(super) struct JobRow {
 }
 
 impl JobRow {
-    pub(super) fn new(mut job: Job, spec: Arc<JobSpec>, names: &Names) -> Self {
+    pub(super) fn new(mut job: Job, mut spec: Arc<JobSpec>, names: &Names) -> Self {
+        // As in Slurm, the components of a job have its name.
+        if let Some(name) =
+            spec.name.strip_suffix(&format!("+{}", spec.role)).filter(|_| !spec.role.is_empty())
+        {
+            spec = Arc::new(JobSpec { name: name.to_owned(), ..JobSpec::clone(&spec) });
+        }
         let hosts = node_ids(&job).into_iter().map(|node| names.of(node)).collect();
         let numbers = job.array_index.into_iter().chain(std::mem::take(&mut job.merged_indices)).collect();
         Self { spec, numbers, hosts, job, whole_nodes: None }
@@ -107,7 +126,8 @@ impl JobRow {
     /// Records the size of a job with whole nodes, unless one of them has left the cluster.
     fn with_allocation(mut self, known: &HashMap<u32, &Node>) -> Self {
         let ids = node_ids(&self.job);
-        if !ids.is_empty() && (self.spec.exclusive || self.spec.nodes.max(self.spec.most_nodes) > 1) {
+        let JobSpec { exclusive, nodes, most_nodes, is_shared, .. } = *self.spec;
+        if !ids.is_empty() && (exclusive || (nodes.max(most_nodes) > 1 && !is_shared)) {
             self.whole_nodes = ids.iter().try_fold((0, 0), |(cores, gpus), id| {
                 known.get(id).map(|node| (cores + u64::from(node.cores), gpus + u64::from(node.gpus)))
             });
@@ -115,9 +135,24 @@ impl JobRow {
         self
     }
 
-    /// `12`; in an array `12_3` or `12_[4-99%8]`.
+    /// In a job with roles, the job's ID and this role's position.
+    pub(super) fn component(&self) -> Option<(u64, u64)> {
+        self.job.roles.first().map(|main| (main.job_id, self.job.job_id.saturating_sub(main.job_id)))
+    }
+
+    /// The requested GPUs of each node.
+    pub(super) fn gres(&self) -> Option<String> {
+        match (self.spec.gpus_per_node, self.spec.gpu_share) {
+            (0, 0) => None,
+            (0, share) => Some(format!("gres:mps:{}", share.div_ceil(10))),
+            (gpus, _) => Some(format!("gres:gpu:{gpus}")),
+        }
+    }
+
+    /// `12`; in an array `12_3` or `12_[4-99%8]`; in a job with roles `12+1`.
     pub(super) fn id(&self) -> String {
         match (self.job.array_job_id, &self.numbers[..]) {
+            (None, _) if let Some((job, offset)) = self.component() => format!("{job}+{offset}"),
             (None, _) => self.job.job_id.to_string(),
             (Some(array), [number]) => format!("{array}_{number}"),
             (Some(array), _) => format!("{array}_[{}]", self.array_numbers()),
@@ -153,7 +188,7 @@ impl JobRow {
     }
 
     pub(super) fn partition(&self) -> String {
-        partition(&self.spec.group).to_owned()
+        partitions(&self.spec.group)
     }
 
     pub(super) fn nodes(&self) -> u32 {
@@ -247,10 +282,12 @@ impl JobRow {
             ("PD", "delay") => "BeginTime",
             ("PD", "array") => "JobArrayTaskLimit",
             ("PD", "quota") => "AssocGrpTRES",
+            ("PD", "budget") => "AssocGrpGRESMinutes",
+            ("PD", "reservation") => "Reservation",
             ("PD", "behind") => "Priority",
             ("PD", "unproven") => "Cleaning",
             ("PD", "maintenance" | "too-few-nodes") => "ReqNodeNotAvail",
-            ("PD", "" | "none") => "None",
+            ("PD", "" | "none" | "main-role") => "None",
             ("PD", _) => "Resources",
             _ if self.job.failure == "dependency" => "DependencyNeverSatisfied",
             ("F", _) => "NonZeroExitCode",
@@ -340,6 +377,11 @@ pub(super) fn partition(group: &str) -> &str {
     if group.is_empty() { "default" } else { group }
 }
 
+/// The partition names of a job's list of groups.
+pub(super) fn partitions(groups: &str) -> String {
+    Vec::from_iter(groups.split(',').map(partition)).join(",")
+}
+
 /// `500M`, `64G`.
 pub(super) fn size(bytes: u64) -> String {
     match bytes.div_ceil(1 << 20) {
@@ -395,7 +437,17 @@ impl Filter {
         };
         let mut jobs = Vec::new();
         let collect = |job, spec: &Arc<JobSpec>| jobs.push((job, spec.clone()));
-        visit_jobs(scheduler, request, collect).await.map_err(|s| sentence(&s))?;
+        visit_jobs(scheduler, request.clone(), collect).await.map_err(|s| sentence(&s))?;
+        // A job's ID selects all of its components, which have IDs of their own.
+        let roles = jobs.iter().flat_map(|(job, _): &(Job, _)| &job.roles).map(|role| role.job_id);
+        let is_missing = |id: &u64| !self.ids.is_empty() && !request.job_ids.contains(id);
+        let job_ids = Vec::from_iter(roles.filter(is_missing));
+        if !job_ids.is_empty() {
+            let collect = |job, spec: &Arc<JobSpec>| jobs.push((job, spec.clone()));
+            let request = ListJobsRequest { job_ids, ..request };
+            visit_jobs(scheduler, request, collect).await.map_err(|s| sentence(&s))?;
+            jobs.sort_by_key(|(job, _)| job.job_id);
+        }
         let has_nodes = jobs.iter().any(|(job, _)| !job.attempts.is_empty());
         let nodes = if has_nodes { all_nodes(scheduler).await? } else { Vec::new() };
         let (names, by_id) = (Names::new(&nodes), nodes.iter().map(|node| (node.node_id, node)).collect());
@@ -410,8 +462,9 @@ impl Filter {
     fn array_indices(&self) -> Option<Vec<u32>> {
         const MAX_INDICES: usize = 1_000;
         let mut indices = Vec::new();
-        for (_, numbers) in self.ids.iter().flat_map(|ids| &ids.0) {
-            indices.extend(numbers.as_ref()?.iter().take(MAX_INDICES + 1));
+        for (_, part) in self.ids.iter().flat_map(|ids| &ids.0) {
+            let Part::Indices(numbers) = part else { return None };
+            indices.extend(numbers.iter().take(MAX_INDICES + 1));
             if indices.len() > MAX_INDICES {
                 return None;
             }
@@ -422,9 +475,11 @@ impl Filter {
     fn matches(&self, row: &JobRow, names: &Names) -> bool {
         let job = &row.job;
         let among = |wanted: &[String], own: &str| wanted.is_empty() || wanted.iter().any(|one| one == own);
-        let matches_id = |(id, numbers): &(u64, Option<Numbers>)| match numbers {
-            None => *id == job.job_id || Some(*id) == job.array_job_id,
-            Some(numbers) => {
+        let main = row.component().map(|(main, _)| main);
+        let matches_id = |(id, part): &(u64, Part)| match part {
+            Part::Whole => [Some(job.job_id), job.array_job_id, main].contains(&Some(*id)),
+            Part::Component(offset) => row.component() == Some((*id, *offset)),
+            Part::Indices(numbers) => {
                 Some(*id) == job.array_job_id && job.array_index.is_some_and(|n| numbers.contains(n))
             }
         };
@@ -432,7 +487,7 @@ impl Filter {
             && (self.ids.is_empty() || self.ids.iter().flat_map(|ids| &ids.0).any(matches_id))
             && among(&self.users, &row.spec.user)
             && among(&self.names, &row.spec.name)
-            && among(&self.partitions, partition(&row.spec.group))
+            && row.spec.group.split(',').any(|group| among(&self.partitions, partition(group)))
             && (self.states.is_empty()
                 || self.states.iter().any(|state| state.0.is_none_or(|s| s == row.state())))
             && self
@@ -466,7 +521,7 @@ mod tests {
             assert!(matches(ids, "pd", "ann") && matches(ids, "ALL", "ann"), "{ids}");
             assert!(!matches(ids, "running", "ann") && !matches(ids, "pd", "bob"), "{ids}");
         }
-        assert!(["13", "12_3", "14_2"].iter().all(|ids| !matches(ids, "all", "ann")));
+        assert!(["13", "12_3", "14_2", "12+2"].iter().all(|ids| !matches(ids, "all", "ann")));
         assert!(["sweep", "12_", "12_[x]"].iter().all(|invalid| invalid.parse::<Ids>().is_err()));
         let indices =
             |ids: &str| Filter { ids: vec![ids.parse().unwrap()], ..Filter::default() }.array_indices();

@@ -4,7 +4,7 @@ use super::clusters::CLUSTER;
 use super::dependencies;
 use super::hosts::Names;
 use super::jobs::{JobRow, partition};
-use super::sinfo::{cores_used, gres, state_flags};
+use super::sinfo::{cores_used, gpus, gres, state_flags};
 use firefly_proto::scheduler::Node;
 use serde_json::{Value, json};
 
@@ -138,6 +138,6 @@ pub(super) fn node(node: &Node, names: &Names) -> Value {
         "alloc_memory": node.memory_used_bytes >> 20,
         "temporary_disk": node.tmp_bytes >> 20,
         "gres": gres(node).unwrap_or_default(),
-        "gres_used": format!("gpu:{}", node.gpus_used),
+        "gres_used": gpus(node, node.gpus_used),
     })
 }

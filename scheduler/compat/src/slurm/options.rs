@@ -29,6 +29,9 @@ pub(super) struct JobOptions {
     pub(super) given: Given,
     #[arg(skip)]
     pub(super) is_srun: bool,
+    /// Whether these are the options of a component of a heterogeneous job.
+    #[arg(skip)]
+    pub(super) is_component: bool,
     /// Name of the job
     #[arg(short = 'J', long)]
     pub(super) job_name: Option<String>,
@@ -80,9 +83,12 @@ pub(super) struct JobOptions {
     /// Earliest start time: 18:00, 2026-12-31T18:00, tomorrow, now+2hours
     #[arg(short = 'b', long, value_name = "TIME", value_parser = times::next)]
     begin: Option<u64>,
-    /// Partition (node group); from a comma-separated list, the first that has nodes is used
+    /// Partition (node group); with a comma-separated list, the job starts in the first that has room
     #[arg(short = 'p', long)]
     partition: Option<String>,
+    /// Run on the nodes that are reserved for this team
+    #[arg(long, value_name = "TEAM")]
+    reservation: Option<String>,
     #[command(flatten)]
     pub(super) gpus: GpuOptions,
     /// File for standard output
@@ -131,7 +137,7 @@ pub(super) struct JobOptions {
     /// Recipient of notifications [default: your user name]
     #[arg(long, value_name = "ADDRESS")]
     mail_user: Option<String>,
-    /// Account to record with the job; any name is accepted
+    /// Team to charge, or any other name to record with the job
     #[arg(short = 'A', long)]
     account: Option<String>,
     /// Comment to record with the job
@@ -227,6 +233,7 @@ impl JobOptions {
         spec.append = self.open_mode.as_deref() == Some("append");
         spec.exclusive = self.exclusive.is_some();
         spec.hold = self.hold;
+        spec.reservation = self.reservation.clone().unwrap_or_default();
         spec.container = self.container(false)?;
         // The steps of a job in a container need the image's variables.
         if let Some(names) = self.exported_names().filter(|_| spec.container.is_none()) {
@@ -252,7 +259,7 @@ impl JobOptions {
         self.gpus.gpu_bind.as_deref().map(|text| Binding::parse(text, counts)).transpose()?;
         let [per_node, per_cpu, per_gpu] = self.memory.sizes()?;
         let named = u32::try_from(self.nodelist.0.len()).unwrap_or(u32::MAX);
-        let nodes = known.iter().filter(|node| node.group == spec.group);
+        let nodes = known.iter().filter(|node| spec.group.split(',').any(|group| group == node.group));
         let capacities = nodes.map(|node| self.capacity(node, per_cpu, per_gpu));
         let largest =
             capacities.reduce(|a, b| Capacity { tasks: a.tasks.max(b.tasks), gpus: a.gpus.max(b.gpus) });
@@ -267,7 +274,9 @@ impl JobOptions {
         let (ranks, gpus) = (shape.tasks_per_node, shape.gpus_per_node);
         (spec.nodes, spec.most_nodes, spec.ranks_per_node) = (shape.nodes, shape.max_nodes, ranks);
         spec.tasks = shape.tasks.filter(|tasks| tasks % shape.nodes != 0).unwrap_or(0);
-        let hardware = Hardware::from(self.gpus.parse(false)?.gpu_type);
+        let request = self.gpus.parse(false)?;
+        let hardware = Hardware::from(request.gpu_type);
+        (spec.gpu_share, spec.is_shared) = (request.share, self.gpus.has_count() || self.is_component);
         let constraint = self.constraint.clone().unwrap_or_default();
         (spec.gpus_per_node, spec.hardware) = (gpus, Hardware { constraint, ..hardware }.into());
         if gpus == 0 && self.cpus_per_gpu.is_some() {
@@ -279,9 +288,12 @@ impl JobOptions {
             eprintln!("ff: ignoring --mem-per-gpu, because the job requests no GPUs");
         }
         let has_spare_gpus =
-            gpus == 0 && self.exclusive.is_none() && largest.is_some_and(|node| node.gpus > 0);
+            !spec.is_shared && self.exclusive.is_none() && largest.is_some_and(|node| node.gpus > 0);
         if has_spare_gpus && shape.nodes.max(shape.max_nodes) > 1 {
-            eprintln!("ff: the job requests no GPUs, but gets whole nodes with their GPUs, unlike in Slurm");
+            eprintln!(
+                "ff: the job has no GPU option, so it gets whole nodes with their GPUs, unlike in Slurm; add \
+                 --gres=none to share the nodes"
+            );
         }
         if shape.max_nodes > 0 && self.ntasks_per_node == Some(1) {
             eprintln!("ff: the job gets as many of its nodes as are free; Slurm 22.05 would use the minimum");
@@ -425,11 +437,12 @@ impl JobOptions {
     }
 }
 
-/// The first listed partition that has nodes. If none has, the scheduler rejects the job and lists the valid ones.
+/// The groups of the listed partitions that have nodes. If none has, the scheduler rejects the job and lists the valid ones.
 fn group(partitions: &str, known: &[Node]) -> String {
     let is_there =
         |name: &str| known.iter().find(|node| partition(&node.group) == name).map(|node| node.group.clone());
-    partitions.split(',').find_map(is_there).unwrap_or_else(|| partitions.to_owned())
+    let groups = Vec::from_iter(partitions.split(',').filter_map(is_there));
+    if groups.is_empty() { partitions.to_owned() } else { groups.join(",") }
 }
 
 /// Parses a time limit into seconds, with 0 for no limit. A bare number is minutes.
@@ -502,6 +515,23 @@ mod tests {
     }
 
     #[test]
+    fn a_job_that_states_its_gpus_shares_its_nodes() {
+        let gpus = |line| spec(line).map(|s| (s.gpus_per_node, s.gpu_share, s.is_shared)).unwrap();
+        assert_eq!(["-N2 --gres=none", "-N2 --gpus=0"].map(gpus), [(0, 0, true); 2]);
+        assert_eq!(
+            ["-N2", "--gres=mps:50", "--gres=mps:100"].map(gpus),
+            [(0, 0, false), (0, 500, true), (1, 0, true)]
+        );
+    }
+
+    #[test]
+    fn partitions_and_the_reservation_reach_the_job() {
+        let known = ["a", "b", ""].map(|group| Node { group: group.into(), ..Node::default() });
+        assert_eq!(["b,a", "x,a,default", "x,y"].map(|list| group(list, &known)), ["b,a", "a,", "x,y"]);
+        assert_eq!(spec("--reservation=vision").unwrap().reservation, "vision");
+    }
+
+    #[test]
     fn variables_repeat_the_options_without_exported_values() {
         let env = spec("--gpus-per-node=a100:2 --cpus-per-gpu=3 --mem-per-gpu=1G --export=A,KEY=secret")
             .unwrap()
@@ -562,6 +592,8 @@ mod tests {
             ("--mem=lots", "64G"),
             ("-t soon", "minutes"),
             ("--gres=fpga", "GPUs"),
+            ("--gres=shard:2", "--gres=mps:25"),
+            ("--gres=mps:200", "mps:1 to mps:100"),
             ("--gres=gpu:4,tmpfs:10", "--tmp"),
             ("--gres=gpu:a100:1,gpu:h100:1", "choose one"),
             ("--gres=gpu:h100:many", "invalid number"),

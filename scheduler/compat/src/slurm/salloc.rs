@@ -1,15 +1,16 @@
 //! `salloc`: a batch job that only waits, and a local command whose `srun` starts steps in it.
 
 use super::attached::AttachedJob;
-use super::ignored::refuse_components;
+use super::components::{self, WAIT, variable_of};
 use super::inputs;
 use super::options::JobOptions;
+use super::step_target::open_when_ready;
 use super::submit::{build_spec, test_only};
 use anyhow::{Context as _, Result, bail};
 use clap::Parser;
 use firefly_context::Global;
 use firefly_proto::scheduler::{JobSpec, JobState, Receivers, SignalJobRequest};
-use scheduler_client::{ALLOCATION, RemoteJob, is_final, nodes, wait_until};
+use scheduler_client::{ALLOCATION, is_final, nodes, wait_until};
 use scheduler_job::TaskLayout;
 use scheduler_job::tasks::per_node_list;
 use scheduler_job::variables::TASK_COUNT;
@@ -19,14 +20,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The job's script. It succeeds at SIGURG, which does no harm before the trap is set.
-const SCRIPT: &str = "trap 'exit 0' URG; while :; do sleep 86400 & wait; done";
-
 const SIGNAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Allocate nodes, and run a command on this machine in which `srun` uses them
 ///
-/// The allocation ends with the command.
+/// The allocation ends with the command. `:` between options starts another component of a heterogeneous job.
 #[derive(Parser, Debug)]
 #[command(name = "salloc")]
 pub(super) struct Salloc {
@@ -44,16 +42,25 @@ pub(super) struct Salloc {
 }
 
 pub(super) async fn salloc(arguments: Vec<OsString>, global: &Global) -> Result<ExitCode> {
-    let args: Salloc =
-        inputs::parse_with(inputs::OF_SALLOC, &arguments, |args: &mut Salloc| &mut args.options)?;
-    refuse_components(&args.command[..args.command.len().min(1)])?;
-    args.options.check("salloc")?;
+    let mut lines = components::split(&arguments, |args: &Salloc| !args.command.is_empty());
+    components::share_options::<Salloc>(&mut lines)?;
+    let mut all = Vec::new();
+    for line in &lines {
+        let mut args = inputs::parse_with(inputs::OF_SALLOC, line, |args: &mut Salloc| &mut args.options)?;
+        args.options.is_component = lines.len() > 1;
+        args.options.check("salloc")?;
+        all.push(args);
+    }
+    let command = all.last().map(|args| args.command.clone()).unwrap_or_default();
     let context = global.open()?;
-    let script = ["/bin/sh", "-c", SCRIPT].map(str::to_owned).into();
-    let name = args.command.first().and_then(|program| program.rsplit('/').next()).unwrap_or("interactive");
-    let spec = build_spec(&context, &args.options, script, Some(name)).await?;
-    // The command would not learn of a restart on other nodes.
-    let spec = JobSpec { batch: true, no_requeue: true, ..spec };
+    let name = command.first().and_then(|program| program.rsplit('/').next()).unwrap_or("interactive");
+    let mut specs = Vec::new();
+    for args in &all {
+        let spec = build_spec(&context, &args.options, WAIT.map(str::to_owned).into(), Some(name)).await?;
+        // The command would not learn of a restart on other nodes.
+        specs.push(JobSpec { batch: true, no_requeue: true, ..spec });
+    }
+    let (args, spec) = (Salloc { command, ..all.remove(0) }, components::join(specs.remove(0), specs)?);
     if args.options.test_only {
         return test_only("salloc", &context, spec).await;
     }
@@ -76,9 +83,13 @@ pub(super) async fn salloc(arguments: Vec<OsString>, global: &Global) -> Result<
     if is_final(&job) {
         bail!("job {id} ended before it could be used: {}", firefly_types::text::visible(&job.reason));
     }
-    let remote = RemoteJob::open(&context, &name).await?;
-    // Waits until the job accepts steps.
-    remote.job.steps().await.with_context(|| format!("cannot reach job {id}"))?;
+    let remote = open_when_ready(&context, &name).await?;
+    let mut of_components = Vec::new();
+    for (index, id) in job.roles.iter().map(|role| role.job_id.to_string()).enumerate() {
+        let hosts = open_when_ready(&context, &id).await?.job.hosts().join(",");
+        let values = [("SLURM_JOB_ID", id), ("SLURM_JOB_NODELIST", hosts)];
+        of_components.extend(values.map(|(name, value)| (variable_of(name, index), value)));
+    }
     say("Granted");
     if args.no_shell {
         attached.release();
@@ -90,7 +101,7 @@ pub(super) async fn salloc(arguments: Vec<OsString>, global: &Global) -> Result<
     let shell = [std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".into())];
     let words = if args.command.is_empty() { &shell[..] } else { &args.command };
     let mut command = tokio::process::Command::new(&words[0]);
-    command.envs(spec.env.iter().filter(|(name, _)| name.starts_with("SLURM_")));
+    command.envs(spec.env.iter().filter(|(name, _)| name.starts_with("SLURM_"))).envs(of_components);
     if spec.env.contains_key(TASK_COUNT) {
         command.envs([TASK_COUNT, "SLURM_NPROCS"].map(|name| (name, layout.tasks.to_string())));
     }

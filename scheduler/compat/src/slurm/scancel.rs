@@ -2,7 +2,7 @@
 
 use super::clusters::Clusters;
 use super::hosts::{Hosts, items};
-use super::jobs::{Filter, Ids, State};
+use super::jobs::{Filter, Ids, Part, State};
 use super::signals;
 use anyhow::Result;
 use clap::Parser;
@@ -12,7 +12,7 @@ use firefly_proto::status::from_status;
 use firefly_types::{ErrorKind, JobId};
 use scheduler_client::{RemoteJob, label};
 use scheduler_core::Numbers;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 /// Cancel or signal the jobs that match all filters; without job IDs or --user, only your own
@@ -117,27 +117,47 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
         };
         let mut arrays: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
         // Cancel the newest first, so that no selected job starts on the nodes that a cancelled one has freed.
-        let listed = filter.list(&mut scheduler).await?.into_iter().rev();
-        for row in listed.filter(|row| signal.is_none() || row.state() != "PD") {
+        let listed = filter.list(&mut scheduler).await?;
+        let ids = BTreeSet::from_iter(listed.iter().map(|row| row.job.job_id));
+        for row in listed.into_iter().rev().filter(|row| signal.is_none() || row.state() != "PD") {
+            // The request for the first component covers the others.
+            if row.component().is_some_and(|(main, offset)| offset > 0 && ids.contains(&main)) {
+                continue;
+            }
             match row.job.array_job_id {
                 Some(array) => arrays.entry(array).or_default().extend(row.numbers),
                 None => selected.push((row.job.job_id, label(&row.job))),
             }
         }
         for (array, numbers) in arrays {
-            selected.extend(index_lists(&numbers).iter().map(|some| (array, named(array, Some(some)))));
+            selected.extend(
+                index_lists(&numbers).into_iter().map(|some| (array, named(array, &Part::Indices(some)))),
+            );
         }
         selected.sort_by_key(|(id, _)| std::cmp::Reverse(*id));
     } else {
-        selected.extend(
-            jobs.iter().flat_map(|ids| &ids.0).map(|(id, numbers)| (*id, named(*id, numbers.as_ref()))),
-        );
+        selected.extend(jobs.iter().flat_map(|ids| &ids.0).map(|(id, part)| (*id, named(*id, part))));
     }
-    for (_, job) in selected {
+    for (id, job) in selected {
         let done = match signal {
             Some(signal) => {
-                let (receivers, key) = (receivers.into(), rand::random());
-                scheduler.signal_job(SignalJobRequest { job, signal, receivers, key }).await
+                let request = |job, receivers: Receivers| SignalJobRequest {
+                    job,
+                    signal,
+                    receivers: receivers.into(),
+                    key: rand::random(),
+                };
+                let is_whole = !job.contains('+') && receivers != Receivers::Script;
+                let mut done = scheduler.signal_job(request(job, receivers)).await;
+                // The steps of the other components get the signal too. Their scripts only wait.
+                let main = done.as_ref().ok().map(|reply| reply.get_ref()).filter(|_| is_whole);
+                let roles = main.map(|job| job.roles.clone()).unwrap_or_default();
+                for role in roles.iter().skip(1).filter(|_| roles[0].job_id == id) {
+                    let sent =
+                        scheduler.signal_job(request(role.job_id.to_string(), Receivers::Commands)).await;
+                    done = done.and(sent);
+                }
+                done
             }
             None => scheduler.stop_job(StopJobRequest { job, reason: "cancelled".into() }).await,
         };
@@ -162,9 +182,13 @@ async fn signal_step(context: &Context, job: &str, step: u64, signal: Option<u32
     Ok(())
 }
 
-/// The name of a job, an array or a part of an array in a request.
-fn named(id: u64, numbers: Option<&Numbers>) -> String {
-    format!("{}{}", JobId(id), numbers.map(|numbers| format!("[{numbers}]")).unwrap_or_default())
+/// The name of a job, an array or a part of one in a request.
+fn named(id: u64, part: &Part) -> String {
+    match part {
+        Part::Whole => JobId(id).to_string(),
+        Part::Indices(numbers) => format!("{}[{numbers}]", JobId(id)),
+        Part::Component(offset) => format!("{}+{offset}", JobId(id)),
+    }
 }
 
 /// Splits array indices into lists that are short enough for a request. Each request visits the whole array.

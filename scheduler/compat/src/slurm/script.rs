@@ -95,11 +95,6 @@ fn directives(text: &str) -> Result<Directives, String> {
                     .iter()
                     .try_for_each(|word| check_characters(word))
                     .map_err(|e| format!("line {number}: {e}"))?;
-                if words.iter().any(|word| ["hetjob", "packjob", ":"].contains(&word.as_str())) {
-                    return Err(format!(
-                        "line {number}: heterogeneous jobs are not supported: submit one job for each component"
-                    ));
-                }
                 directives.push((number, words));
             }
             None => {}
@@ -201,7 +196,6 @@ mod tests {
             ("#!/bin/sh\n#SBATCH -J “a”".as_bytes(), "quotation mark"),
             ("#!/bin/sh\n#SBATCH -J a\u{200b}b".as_bytes(), "U+200B"),
             (b"#!/bin/sh\n#SBATCH -J 'a\n", "line 2"),
-            (b"#!/bin/sh\n#SBATCH hetjob\n", "heterogeneous"),
             (b"\x7fELF\0\0", "a program"),
             (b"#!/bin/sh\n# caf\xe9\n", "UTF-8"),
         ] {

@@ -89,7 +89,7 @@ const FIELDS: &[Field<[Named]>] = &[
     Field::new('m', "Memory", "MEMORY", |n| (n[0].0.memory_bytes >> 20).to_string()),
     Field::new('d', "Disk", "TMP_DISK", |n| (n[0].0.tmp_bytes >> 20).to_string()),
     Field::new('G', "Gres", "GRES", |n| gres(&n[0].0).unwrap_or_else(|| "(null)".to_owned())),
-    Field::new('+', "GresUsed", "GRES_USED", |n| format!("gpu:{}", n[0].0.gpus_used)),
+    Field::new('+', "GresUsed", "GRES_USED", |n| gpus(&n[0].0, n[0].0.gpus_used)),
     Field::new('f', "Features", "AVAIL_FEATURES", |n| features(&n[0].0)),
     Field::new('E', "Reason", "REASON", |n| reason(&n[0].0)),
 ];
@@ -184,16 +184,25 @@ pub(super) fn cores_used(node: &Node) -> u32 {
     node.cores_used.max(node.slots_used).min(node.cores)
 }
 
-/// The node's labels, and its GPU model as one word.
+/// The node's GPU model as one word, which `--gres` and `--constraint` accept.
+fn gpu_type(node: &Node) -> Option<String> {
+    Some(node.gpu_type.to_lowercase().replace(' ', "_")).filter(|model| !model.is_empty())
+}
+
+/// A number of the node's GPUs, as `gpu:TYPE:N` or `gpu:N`.
+pub(super) fn gpus(node: &Node, count: u32) -> String {
+    gpu_type(node).map_or_else(|| format!("gpu:{count}"), |model| format!("gpu:{model}:{count}"))
+}
+
+/// The node's labels and its GPU model.
 pub(super) fn features(node: &Node) -> String {
-    let model = Some(node.gpu_type.to_lowercase().replace(' ', "_")).filter(|model| !model.is_empty());
-    let all = Vec::from_iter(node.labels.iter().cloned().chain(model));
+    let all = Vec::from_iter(node.labels.iter().cloned().chain(gpu_type(node)));
     if all.is_empty() { "(null)".into() } else { all.join(",") }
 }
 
 /// The node's generic resources. `None` if it has none.
 pub(super) fn gres(node: &Node) -> Option<String> {
-    (node.gpus > 0).then(|| format!("gpu:{}", node.gpus))
+    (node.gpus > 0).then(|| gpus(node, node.gpus))
 }
 
 fn lines(args: &Sinfo, nodes: Vec<Node>) -> Result<Vec<String>> {
@@ -222,6 +231,13 @@ fn lines(args: &Sinfo, nodes: Vec<Node>) -> Result<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn gres_columns_name_the_gpu_type() {
+        let node = Node { gpus: 8, gpus_used: 3, gpu_type: "NVIDIA L4".into(), ..Node::default() };
+        let args = Sinfo::parse_from(["sinfo", "-hO", "Gres:16,GresUsed"]);
+        assert_eq!(lines(&args, vec![node]).unwrap(), ["gpu:nvidia_l4:8 gpu:nvidia_l4:3"]);
+    }
 
     #[test]
     fn equal_nodes_share_a_line() {

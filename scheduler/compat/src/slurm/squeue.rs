@@ -109,7 +109,7 @@ const FIELDS: &[Field<JobRow>] = &[
     Field::new('C', "NumCPUs", "CPUS", |s| s.cores().to_string()),
     Field::new('c', "MinCpus", "MIN_CPUS", |s| s.cores_per_node().to_string()),
     Field::new('m', "MinMemory", "MIN_MEMORY", |s| size(s.spec.memory_per_node_bytes)),
-    Field::new('b', "tres-per-node", "TRES_PER_NODE", gpus),
+    Field::new('b', "tres-per-node", "TRES_PER_NODE", |s| or_not_available(s.gres())),
     Field::new('N', "NodeList", "NODELIST", JobRow::host_list),
     Field::new('B', "BatchHost", "EXEC_HOST", |s| or_not_available(s.first_host())),
     Field::new('r', "Reason", "REASON", |s| s.reason().to_owned()),
@@ -167,10 +167,6 @@ fn node_count(row: &JobRow) -> String {
         "PD" => Nodes::of(&row.spec).to_string().replace(':', "-"),
         _ => row.nodes().to_string(),
     }
-}
-
-fn gpus(row: &JobRow) -> String {
-    or_not_available((row.spec.gpus_per_node > 0).then(|| format!("gres:gpu:{}", row.spec.gpus_per_node)))
 }
 
 fn hosts_or_reason(row: &JobRow) -> String {

@@ -1,27 +1,28 @@
 //! `srun`: a job of its own, or a step of a batch job.
 
 use super::attached::AttachedJob;
+use super::components::{self, refusal};
 use super::environment::exported;
-use super::ignored::refuse_components;
 use super::inputs::{self, variable};
 use super::mpi::{self, MPI_TYPE};
 use super::multi_prog;
 use super::options::{JobOptions, time_limit_seconds};
 use super::parsing::parse;
 use super::step_request;
+use super::step_target::Target;
 use super::submit::{build_spec, test_only};
 use anyhow::{Context as _, Result};
 use clap::Parser;
 use firefly_context::{Context, Global, Usage};
 use firefly_proto::scheduler::{Job, JobSpec};
 use scheduler_client::{
-    ALLOCATION, ClosedOutput, FollowOptions, OutputMode, Raw, RemoteJob, attached, follow_to_end,
-    has_input_to_forward, is_own,
+    ALLOCATION, ClosedOutput, FollowOptions, OutputMode, Raw, attached, follow_to_end, has_input_to_forward,
 };
+use scheduler_core::{MAX_ROLES, Numbers};
 use scheduler_job::TaskLayout;
 use scheduler_job::steps::{BatchJob, Step, Want, run_with_files, session_client};
 use scheduler_job::variables::{GPUS_PER_TASK, STEPS};
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
@@ -30,7 +31,7 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The options that apply to a job but not to a step: their ids and their names.
-const JOB_ONLY: [(&str, &str); 17] = [
+const JOB_ONLY: [(&str, &str); 18] = [
     ("account", "account"),
     ("begin", "begin"),
     ("comment", "comment"),
@@ -44,6 +45,7 @@ const JOB_ONLY: [(&str, &str); 17] = [
     ("overcommit", "overcommit"),
     ("partition", "partition"),
     ("preempt_signal", "preempt-signal"),
+    ("reservation", "reservation"),
     ("signal", "signal"),
     ("suspendable", "suspendable"),
     ("tmp", "tmp"),
@@ -54,6 +56,7 @@ const JOB_ONLY: [(&str, &str); 17] = [
 ///
 /// In a script, `srun` returns when all tasks of the step have exited, with the highest exit code. Concurrent steps
 /// (`&` and `wait`) get separate CPUs, and wait until enough are free. Outside a script, the job ends with `srun`.
+/// `:` starts the options and the command for the next component of a heterogeneous job.
 #[derive(Parser, Debug)]
 #[command(name = "srun")]
 pub(super) struct Srun {
@@ -82,6 +85,9 @@ pub(super) struct Srun {
     /// Run a step in this running batch job of yours; add --overlap to share CPUs with its other steps
     #[arg(long, value_name = "ID")]
     jobid: Option<String>,
+    /// Run the step in these components of a heterogeneous job: 1, 0,2 or 0-2 [default: 0]
+    #[arg(long, value_name = "LIST")]
+    het_group: Option<Numbers>,
     /// Give up if the job or the step has not started within this time [default: 1]
     #[arg(short = 'I', long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
     immediate: Option<u32>,
@@ -126,31 +132,72 @@ impl Srun {
 
 pub(super) async fn srun(arguments: Vec<OsString>, global: &Global) -> Result<ExitCode> {
     let own_job = variable("FIREFLY_JOB_ID");
-    let named = parse::<Srun>(&arguments).unwrap_or_else(|e| e.exit()).jobid;
+    let mut lines = components::split(&arguments, |_: &Srun| false);
+    components::share_options::<Srun>(&mut lines)?;
+    let named = parse::<Srun>(&lines[0]).unwrap_or_else(|e| e.exit()).jobid;
     let named = named.or_else(|| variable(ALLOCATION)).or_else(|| variable("SLURM_JOB_ID"));
     let remote = named.filter(|job| !job.is_empty() && Some(job) != own_job.as_ref());
     let number = |name: &str| variable(name)?.parse::<u32>().ok();
     let task = number("SLURM_PROCID").zip(number("SLURM_NTASKS")).filter(|_| own_job.is_some());
     let is_step = remote.is_some() || variable(STEPS).is_some();
     let lists = if is_step || task.is_some() { inputs::OF_STEP } else { inputs::OF_SRUN };
-    let mut args = inputs::parse_with(lists, &arguments, |args: &mut Srun| &mut args.options)?;
-    if args.options.mpi.as_deref() == Some("list") {
+    let parse = |line: &Vec<_>| inputs::parse_with(lists, line, |args: &mut Srun| &mut args.options);
+    let mut all = lines.iter().map(parse).collect::<Result<Vec<_>>>()?;
+    if all[0].options.mpi.as_deref() == Some("list") {
         println!("{}", mpi::LIST);
         return Ok(ExitCode::SUCCESS);
     }
+    let kills = all.iter().find_map(Srun::kills_on_bad_exit);
+    // As in Slurm, a component without a command runs that of the next one.
+    let mut next = Vec::new();
+    for args in all.iter_mut().rev() {
+        if args.command.is_empty() {
+            args.command = next;
+        }
+        next = args.command.clone();
+        (args.kill_on_bad_exit, args.zero) = (kills.map(u8::from), false);
+        args.options.is_component = lines.len() > 1;
+        prepare(args, is_step, task.is_some())?;
+    }
+    if !is_step && (all.iter().any(|args| args.het_group.is_some()) || (task.is_some() && all.len() > 1)) {
+        return Err(refusal("no allocation", "run this srun in `sbatch` or `salloc`"));
+    }
+    let args = &all[0];
+    match args.input.as_deref() {
+        None | Some("all") => {}
+        Some(task) if task.parse::<u32>().is_ok() => {
+            return Err(Usage("--input=TASK is not supported: use all, none or a file".into()).into());
+        }
+        Some(path) => {
+            let path = if path == "none" { "/dev/null" } else { path };
+            let file =
+                std::fs::File::open(path).with_context(|| format!("cannot read the input file {path}"))?;
+            // SAFETY: the call takes only descriptors, and nothing has read standard input yet.
+            let result = unsafe { libc::dup2(file.as_raw_fd(), libc::STDIN_FILENO) };
+            anyhow::ensure!(result >= 0, "cannot redirect standard input");
+        }
+    }
+    match task {
+        _ if is_step => run_step(&all, remote.as_deref(), global).await,
+        Some((task, tasks)) => replace_task(args, task, tasks).await,
+        None => run_job(&all, &global.open()?).await,
+    }
+}
+
+/// Checks and completes the options of one component. `is_in_task`: this process belongs to a task of a job.
+fn prepare(args: &mut Srun, is_step: bool, is_in_task: bool) -> Result<()> {
     if args.command.is_empty() {
         return Err(Usage("missing command to run: give one after the options".into()).into());
     }
     // A wrong type is a usage error, also without a cluster.
     mpi::check(&args.mpi_type())?;
-    refuse_components(&args.command)?;
     let options = &mut args.options;
     options.gpus.prefer_gres();
     options.is_srun = true;
     for pattern in options.output.iter_mut().chain(&mut options.error).filter(|pattern| *pattern == "none") {
         *pattern = "/dev/null".into();
     }
-    if is_step || task.is_some() {
+    if is_step || is_in_task {
         if !is_step && (options.time.is_some() || args.wait.is_some()) {
             let message =
                 "srun cannot apply --time or --wait in a job without a batch script: submit it with sbatch";
@@ -191,33 +238,41 @@ pub(super) async fn srun(arguments: Vec<OsString>, global: &Global) -> Result<Ex
     if args.multi_prog {
         args.command = multi_prog::command(&args.command)?;
     }
-    match args.input.as_deref() {
-        None | Some("all") => {}
-        Some(task) if task.parse::<u32>().is_ok() => {
-            return Err(Usage("--input=TASK is not supported: use all, none or a file".into()).into());
-        }
-        Some(path) => {
-            let path = if path == "none" { "/dev/null" } else { path };
-            let file =
-                std::fs::File::open(path).with_context(|| format!("cannot read the input file {path}"))?;
-            // SAFETY: the call takes only descriptors, and nothing has read standard input yet.
-            let result = unsafe { libc::dup2(file.as_raw_fd(), libc::STDIN_FILENO) };
-            anyhow::ensure!(result >= 0, "cannot redirect standard input");
-        }
-    }
-    match (remote, task) {
-        (Some(job), _) => run_step(&args, &RemoteJob::open(&global.open()?, &job).await?.job, true).await,
-        (None, _) if is_step => run_step(&args, &BatchJob::enclosing()?, false).await,
-        (None, Some((task, tasks))) => replace_task(&args, task, tasks).await,
-        (None, None) => run_job(args, &global.open()?).await,
-    }
+    Ok(())
 }
 
-async fn run_step(args: &Srun, job: &BatchJob, is_remote: bool) -> Result<ExitCode> {
-    let mut step = step(args, is_remote)?;
-    step.want = step_request::resources(&args.options, job, step.want)?;
-    let _raw = args.pty.then(Raw::enter);
-    let code = job.run(step).await.map_err(|e| match e.kind() {
+/// Open MPI would need one PMIx namespace over the components.
+fn refuse_pmix(all: &[Srun], components: usize) -> Result<()> {
+    if components > 1 && all[0].uses_pmix()? {
+        return Err(refusal("--mpi=pmix over several components", "run MPI in one, or use --mpi=none"));
+    }
+    Ok(())
+}
+
+async fn run_step(all: &[Srun], remote: Option<&str>, global: &Global) -> Result<ExitCode> {
+    // As in Slurm, tasks are numbered in the order of the components. That order also keeps steps from deadlocking.
+    let mut components = BTreeMap::new();
+    for (position, args) in all.iter().enumerate() {
+        let indices: Vec<_> = match &args.het_group {
+            Some(list) => list.iter().take(MAX_ROLES + 1).map(|index| Some(index as usize)).collect(),
+            None => vec![(all.len() > 1).then_some(position)],
+        };
+        if indices.into_iter().any(|index| components.insert(index, args).is_some()) {
+            return Err(refusal("two commands for one component", "correct --het-group"));
+        }
+    }
+    refuse_pmix(all, components.len())?;
+    let (mut parts, mut relays) = (Vec::new(), Vec::new());
+    for (index, args) in components {
+        let target = Target::new(remote, index)?;
+        let (job, relay) = target.open(global).await?;
+        let mut step = step(args, &target)?;
+        step.want = step_request::resources(&args.options, &target, &job, step.want)?;
+        parts.push((job, step));
+        relays.push(relay);
+    }
+    let _raw = all[0].pty.then(Raw::enter);
+    let code = BatchJob::run(parts).await.map_err(|e| match e.kind() {
         std::io::ErrorKind::InvalidInput => Usage(e.to_string()).into(),
         _ => anyhow::Error::from(e),
     })?;
@@ -225,14 +280,28 @@ async fn run_step(args: &Srun, job: &BatchJob, is_remote: bool) -> Result<ExitCo
 }
 
 /// Submits a job and follows it. The job is cancelled if this process ends first.
-async fn run_job(args: Srun, context: &Context) -> Result<ExitCode> {
+async fn run_job(all: &[Srun], context: &Context) -> Result<ExitCode> {
+    refuse_pmix(all, all.len())?;
+    let args = &all[0];
     let mut spec = attached(build_spec(context, &args.options, args.command.clone(), None).await?, args.pty)?;
     // Only a step can divide GPUs unevenly among the nodes.
     let is_uneven = args.options.counts(false)?.gpus.is_some_and(|gpus| !gpus.is_multiple_of(spec.nodes));
-    let needs_step = args.needs_step()? || is_uneven;
+    let needs_step = args.needs_step()? || is_uneven || all.len() > 1;
     if needs_step {
-        run_as_step(&mut spec, &args)?;
+        run_as_step(&mut spec, args)?;
     }
+    let mut others = Vec::new();
+    for args in &all[1..] {
+        if args.options.export != all[0].options.export {
+            return Err(refusal("different values of --export", "run this srun in `sbatch` or `salloc`"));
+        }
+        let mut other = build_spec(context, &args.options, args.command.clone(), Some(&spec.name)).await?;
+        run_as_step(&mut other, args)?;
+        spec.command.extend([":".to_owned(), format!("--chdir={}", other.working_directory)]);
+        spec.command.extend(other.command.drain(1..));
+        others.push(other);
+    }
+    let mut spec = components::join(spec, others)?;
     if args.options.test_only {
         return test_only("srun", context, spec).await;
     }
@@ -306,9 +375,9 @@ fn exit_code(job: Job) -> ExitCode {
     scheduler_client::exit_code(&Job { exit_code, ..job })
 }
 
-/// The job step for an `srun`, without its nodes, tasks and GPUs. `is_remote`: this process does not belong to the job.
-fn step(args: &Srun, is_remote: bool) -> Result<Step> {
-    let options = &args.options;
+/// The job step for an `srun`, without its nodes, tasks and GPUs.
+fn step(args: &Srun, target: &Target) -> Result<Step> {
+    let (options, is_remote) = (&args.options, target.is_remote());
     let program = args.command.first().and_then(|program| program.rsplit('/').next()).unwrap_or_default();
     let want = Want {
         name: options.job_name.clone().unwrap_or_else(|| program.to_owned()),
@@ -316,11 +385,7 @@ fn step(args: &Srun, is_remote: bool) -> Result<Step> {
         cores_per_task: options.cpus_per_task,
         ..Want::default()
     };
-    // The job's own variables are always passed on.
-    let mut env: HashMap<String, String> = scheduler_job::variables::of_process()
-        .into_iter()
-        .filter(|(name, _)| is_own(name) && !is_remote)
-        .collect();
+    let mut env = target.job_variables();
     env.extend(exported(&options.export)?);
     env.extend(want.cores_per_task.map(|cores| ("SLURM_CPUS_PER_TASK".to_owned(), cores.to_string())));
     if let Some(path) = variable("PATH").filter(|_| !is_remote) {
@@ -338,7 +403,7 @@ fn step(args: &Srun, is_remote: bool) -> Result<Step> {
         None => args.command.clone(),
     };
     let cores_per_task = env.get("SLURM_CPUS_PER_TASK").and_then(|cores| cores.parse().ok());
-    let memory_limit = memory_limit(options, cores_per_task)?.filter(|_| command == args.command);
+    let memory_limit = memory_limit(options, target, cores_per_task)?.filter(|_| command == args.command);
     Ok(Step {
         command,
         directory: directory.display().to_string(),
@@ -364,10 +429,14 @@ fn step(args: &Srun, is_remote: bool) -> Result<Step> {
 }
 
 /// A step's memory limit in bytes for each node and for each task. `--mem=0` means all of the job's memory.
-fn memory_limit(options: &JobOptions, cores_per_task: Option<u64>) -> Result<Option<(u64, u64)>> {
+fn memory_limit(
+    options: &JobOptions,
+    target: &Target,
+    cores_per_task: Option<u64>,
+) -> Result<Option<(u64, u64)>> {
     let [per_node, per_cpu, _] = options.memory.sizes()?.map(Option::unwrap_or_default);
     let per_task = per_cpu.saturating_mul(cores_per_task.unwrap_or(1));
-    if let Some(job) = variable("SLURM_MEM_PER_NODE").and_then(|size| size.parse::<u64>().ok())
+    if let Some(job) = target.variable("SLURM_MEM_PER_NODE").and_then(|size| size.parse::<u64>().ok())
         && per_node.max(per_task) > job
     {
         let message = format!(
@@ -389,7 +458,7 @@ async fn replace_task(args: &Srun, task: u32, job_tasks: u32) -> Result<ExitCode
     if task >= tasks {
         return Ok(ExitCode::SUCCESS);
     }
-    let step = step(args, false)?;
+    let step = step(args, &Target::default())?;
     if step.pmix && args.options.mpi.is_some() {
         eprintln!(
             "srun: warning: --mpi=pmix is ignored in a job without a script, so MPI will not work: use sbatch"

@@ -2,16 +2,18 @@
 
 use super::gpus::Binding;
 use super::ignored::refusal;
-use super::inputs::{inherited, variable};
+use super::inputs::inherited;
 use super::options::JobOptions;
 use super::shape::Counts;
+use super::step_target::Target;
 use anyhow::Result;
 use firefly_context::Usage;
 use scheduler_job::steps::{BatchJob, StepGpus, Want};
 use scheduler_job::variables::GPU_BIND;
 
 /// Completes `want` from the step's options and the variables that it inherits.
-pub(super) fn resources(options: &JobOptions, job: &BatchJob, want: Want) -> Result<Want> {
+pub(super) fn resources(options: &JobOptions, target: &Target, job: &BatchJob, want: Want) -> Result<Want> {
+    let variable = |name: &str| target.variable(name);
     if options.constraint.as_ref().is_some_and(|constraint| *constraint != Default::default()) {
         return Err(refusal(
             "--constraint in a job step",

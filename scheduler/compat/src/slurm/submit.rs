@@ -1,11 +1,11 @@
 //! `sbatch`, and the job specification that it shares with `srun`.
 
 use super::clusters::CLUSTER;
+use super::components::{self, Line};
 use super::environment::{exported, unset_in_script};
 use super::hosts::{self, Names, all_nodes};
-use super::ignored::refuse_components;
 use super::inputs;
-use super::jobs::partition;
+use super::jobs::partitions;
 use super::options::JobOptions;
 use super::parsing::parse;
 use super::script::Script;
@@ -26,7 +26,8 @@ use std::process::ExitCode;
 ///
 /// Options on the command line override `SBATCH_` variables, which override the script's `#SBATCH` lines. The script
 /// runs once, on the job's first node.
-/// `srun` in the script runs a command on all of the job's tasks, or on as many as it requests.
+/// `srun` in the script runs a command on all of the job's tasks, or on as many as it requests. `:` between
+/// options, or the line `#SBATCH hetjob`, starts another component of a heterogeneous job.
 #[derive(Parser, Debug)]
 #[command(name = "sbatch")]
 pub(super) struct Sbatch {
@@ -52,15 +53,15 @@ pub(super) struct Sbatch {
     wrap: Option<String>,
     /// The script and its arguments [default: standard input]
     #[arg(trailing_var_arg = true)]
-    script: Vec<String>,
+    pub(super) script: Vec<String>,
 }
 
 pub(super) async fn sbatch(arguments: Vec<OsString>, global: &Global) -> Result<ExitCode> {
-    let args: Sbatch = parse(&arguments).unwrap_or_else(|e| e.exit());
-    // Later words are the script's arguments.
-    refuse_components(&args.script[..args.script.len().min(1)])?;
-    let line = &arguments[1..];
-    let batch = match (&args.wrap, args.script.split_first()) {
+    let line = &components::split(&arguments, |args: &Sbatch| !args.script.is_empty())[..];
+    let mut all = Vec::from_iter(line.iter().map(|line| parse::<Sbatch>(line).unwrap_or_else(|e| e.exit())));
+    let wrap = all.iter().find_map(|args| args.wrap.clone());
+    let script = all.pop().map(|args| args.script).unwrap_or_default();
+    let batch = match (wrap, script.split_first()) {
         (Some(command), _) => {
             let script =
                 Script::parse(format!("#!/bin/sh\n{command}\n").as_bytes(), "wrap", &[]).map_err(Usage)?;
@@ -123,7 +124,7 @@ fn report(job: &Job) -> ExitCode {
 
 pub(super) async fn test_only(tool: &str, context: &Context, spec: JobSpec) -> Result<ExitCode> {
     let cores = u64::from(spec.nodes) * u64::from(spec.cores_per_node.max(spec.ranks_per_node));
-    let (nodes, partition) = (scheduler_core::counted(spec.nodes, "node"), partition(&spec.group).to_owned());
+    let (nodes, partition) = (scheduler_core::counted(spec.nodes, "node"), partitions(&spec.group));
     let reply = scheduler_client::check(context, spec).await?;
     if let Some(start) = date(reply.expected_start_unix_ms) {
         let names = Names::new(&all_nodes(&mut context.scheduler().await?).await?);
@@ -147,17 +148,25 @@ pub struct BatchScript {
     path: String,
     script: Script,
     args: Box<Sbatch>,
+    /// The options of the further components of a heterogeneous job.
+    others: Vec<JobOptions>,
 }
 
 impl BatchScript {
-    fn read(path: &str, arguments: &[String], line: &[OsString]) -> Result<Self> {
+    fn read(path: &str, arguments: &[String], line: &[Line]) -> Result<Self> {
         Self::new(Script::read(&PathBuf::from(path), arguments)?, path, line)
     }
 
-    /// `line` is the command line of `sbatch`. Its options are parsed last, so they win.
-    fn new(script: Script, path: &str, line: &[OsString]) -> Result<Self> {
-        let mut words = vec![OsString::from("sbatch")];
+    /// `line` is the command line of `sbatch`, for each component. Its options are parsed last, so they win.
+    fn new(script: Script, path: &str, line: &[Line]) -> Result<Self> {
+        let name: &[OsString] = &["sbatch".into()];
+        let (mut headers, mut words) = (Vec::new(), Line::new());
         for (number, options) in &script.directives {
+            if matches!(&options[..], [word] if ["hetjob", "packjob"].contains(&word.to_lowercase().as_str()))
+            {
+                headers.push(std::mem::take(&mut words));
+                continue;
+            }
             let invalid = |what: &str| {
                 Usage(format!("{path}: line {number}: {}", what.trim_start_matches("error: ").trim_end()))
             };
@@ -170,17 +179,37 @@ impl BatchScript {
             }
             words.extend(options.iter().map(OsString::from));
         }
+        headers.push(words);
         let variables =
             inputs::options(inputs::OF_SBATCH, inputs::variable, |args: &mut Sbatch| &mut args.options)?;
         let variables: Vec<OsString> = variables.into_iter().map(OsString::from).collect();
         let read = |parts: &[&[OsString]]| {
             parse::<Sbatch>(parts.concat()).map_err(|e| Usage(format!("{path}: {}", e.render())))
         };
-        let mut args = read(&[&words, &variables, line])?;
-        for source in [&variables, line] {
-            args.options.memory.override_with(&read(&[&words[..1], source])?.options.memory);
+        // As in Slurm, the last part of the command line also applies to the script's remaining components.
+        let own = |index: usize| &line[index.min(line.len() - 1)][1..];
+        let words = |index| {
+            [name, headers.get(index).map_or(&[][..], Vec::as_slice), &variables, own(index)].concat()
+        };
+        let mut lines = Vec::from_iter((0..headers.len().max(line.len())).map(words));
+        components::share_options::<Sbatch>(&mut lines)?;
+        let mut all = Vec::new();
+        for (index, words) in lines.iter().enumerate() {
+            let mut args = read(&[words])?;
+            for source in [&variables, own(index)] {
+                args.options.memory.override_with(&read(&[name, source])?.options.memory);
+            }
+            args.options.is_component = lines.len() > 1;
+            all.push(args);
         }
-        Ok(Self { path: path.to_owned(), script, args: Box::new(args) })
+        let script_arguments = all.last().map(|args| args.script.clone()).unwrap_or_default();
+        let args = Box::new(Sbatch { script: script_arguments, ..all.remove(0) });
+        Ok(Self {
+            path: path.to_owned(),
+            script,
+            args,
+            others: all.into_iter().map(|args| args.options).collect(),
+        })
     }
 
     /// Refuses what is not supported, and reports the options and lines that have no effect.
@@ -194,7 +223,7 @@ impl BatchScript {
             ))
             .into());
         }
-        self.args.options.check(tool)?;
+        [&self.args.options].into_iter().chain(&self.others).try_for_each(|options| options.check(tool))?;
         self.args.input.iter().try_for_each(|file| firefly_context::input::refuse_url(file.as_ref()))?;
         // Scripts that write other scripts have such lines on purpose, so this is not an error.
         if let Some(first) = self.script.ignored_lines.first() {
@@ -211,8 +240,8 @@ impl BatchScript {
         if !super::script::is_for_slurm(&PathBuf::from(path)) {
             return Ok(None);
         }
-        let line: Vec<OsString> = command.iter().map(OsString::from).collect();
-        let found = Self::read(path, arguments, &line)?;
+        let line = ["sbatch"].into_iter().chain(command.iter().map(String::as_str)).map(OsString::from);
+        let found = Self::read(path, arguments, &[line.collect()])?;
         if found.args.options.test_only {
             return Err(Usage(format!("{path} has the option --test-only: check it with `sbatch`")).into());
         }
@@ -236,7 +265,11 @@ impl BatchScript {
             array(text).map_err(Usage)?.apply(&mut spec);
             spec.array_parallel = spec.array_parallel.min(spec.array);
         }
-        Ok(spec)
+        let mut others = Vec::new();
+        for options in &self.others {
+            others.push(build_spec(context, options, self.script.command.clone(), name).await?);
+        }
+        components::join(spec, others)
     }
 }
 

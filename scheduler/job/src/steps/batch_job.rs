@@ -22,6 +22,13 @@ impl BatchJob {
         Self(JobContext { settings: Settings::default(), hub: address, secret, own })
     }
 
+    /// The same job, reached directly. `rendezvous` is its `MASTER_ADDR:MASTER_PORT`, and the hub has the port before.
+    pub fn beside(&self, rendezvous: &str) -> Option<Self> {
+        let (host, port) = rendezvous.rsplit_once(':')?;
+        let hub = format!("{host}:{}", port.parse::<u16>().ok()?.checked_sub(1)?);
+        Some(Self(JobContext { hub, ..self.0.clone() }))
+    }
+
     /// The host name of each of the job's nodes.
     pub fn hosts(&self) -> Vec<&str> {
         self.0.hosts()
@@ -38,9 +45,10 @@ impl BatchJob {
         self.0.settings.has_tasks_per_node
     }
 
-    /// Runs a step, and returns the highest exit code of its tasks.
-    pub async fn run(&self, step: Step) -> io::Result<i32> {
-        client::run_step(self.0.clone(), step).await
+    /// Runs a step, and returns the highest exit code of its tasks. A step over several components of a heterogeneous job
+    /// has a part in each. The options for the whole step, such as its time limit, are those of the first.
+    pub async fn run(parts: Vec<(Self, Step)>) -> io::Result<i32> {
+        client::run_step(parts.into_iter().map(|(job, step)| (job.0, step))).await
     }
 
     /// The steps that are running.

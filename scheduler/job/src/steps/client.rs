@@ -78,8 +78,15 @@ impl Step {
     }
 }
 
-/// Runs the command; returns the highest exit code of its processes.
-pub(super) async fn run_step(mut context: JobContext, mut step: Step) -> io::Result<i32> {
+/// A step's tasks in one job, or in one component of a heterogeneous job.
+struct Part {
+    context: JobContext,
+    step: Step,
+    granted: Granted,
+}
+
+/// Waits until the hub grants the step's ranks. They stay reserved while the connection is open.
+async fn reserve(mut context: JobContext, mut step: Step) -> io::Result<(Part, handshake::Stream)> {
     if context.own.contains_key(STEP_ID) {
         // A nested step must overlap, because the calling step holds this rank.
         step.want.overlap = true;
@@ -107,29 +114,61 @@ pub(super) async fn run_step(mut context: JobContext, mut step: Step) -> io::Res
             _ => return Err(io::Error::other("the job's batch script has ended")),
         }
     };
+    context.own.extend(granted.job_env.clone());
+    Ok((Part { context, step, granted }, hub))
+}
+
+/// One allocation for the tasks of all parts, so that they are numbered together and share a rendezvous. A node counts
+/// once for each part that uses it, because each has its own GPUs there.
+fn merge(parts: &[Part]) -> Granted {
+    let mut all = parts[0].granted.clone();
+    if parts.len() > 1 {
+        all.ranks_per_node = parts.iter().fold(1, |most, part| most.max(part.granted.ranks_per_node));
+        all.ranks.clear();
+        for Part { context, granted, .. } in parts {
+            let (first, each) = (u32::try_from(all.hosts.len()).unwrap_or(0), granted.ranks_per_node.max(1));
+            all.ranks.extend(
+                granted.ranks.iter().map(|rank| (first + rank / each) * all.ranks_per_node + rank % each),
+            );
+            all.hosts.extend(context.hosts().into_iter().map(str::to_owned));
+        }
+    }
+    all
+}
+
+/// Runs the command; returns the highest exit code of its processes.
+pub(super) async fn run_step(wanted: impl Iterator<Item = (JobContext, Step)>) -> io::Result<i32> {
+    let (requested, signals) = mpsc::channel(8);
+    let (mut parts, mut hubs, mut listeners) = (Vec::new(), Vec::new(), JoinSet::new());
+    for (context, step) in wanted {
+        let (part, hub) = reserve(context, step).await?;
+        let ((mut from_hub, to_hub), requested) = (tokio::io::split(hub), requested.clone());
+        // A task of its own, because a frame must not be cancelled half read.
+        listeners.spawn(async move {
+            while let Ok(Some(Frame::Message(message))) = wire::read(&mut from_hub).await {
+                if let Message::Signal(number) = *message {
+                    let _ = requested.send(number).await;
+                }
+            }
+        });
+        parts.push(part);
+        hubs.push(to_hub);
+    }
     if let Some(file) = std::env::var_os("TORCHELASTIC_ERROR_FILE") {
         // The script has continued, so an earlier step's failure is no longer relevant.
         let _ = std::fs::remove_file(file);
     }
-    context.own.extend(granted.job_env.clone());
-    let mut console = OutputWriter::open(&step, &granted, &context)?;
-    let env = environment::sent(std::mem::take(&mut step.env), &granted.launcher_env);
-    context.own.retain(|name, _| name == "FIREFLY_JOB_ID");
-    // A task of its own, because a frame must not be cancelled half read.
-    let (requested, signals) = mpsc::channel(8);
-    let (mut from_hub, mut to_hub) = tokio::io::split(hub);
-    let listener = tokio::spawn(async move {
-        while let Ok(Some(Frame::Message(message))) = wire::read(&mut from_hub).await {
-            if let Message::Signal(number) = *message {
-                let _ = requested.send(number).await;
-            }
-        }
-    });
-    let result = follow(&step, &granted, env, &context, &mut console, Signals::new(signals)?).await;
-    listener.abort();
+    let granted = merge(&parts);
+    let mut console = OutputWriter::open(&parts, &granted)?;
+    // Each task's connection gets a copy of its context.
+    parts.iter_mut().for_each(|part| part.context.own.retain(|name, _| name == "FIREFLY_JOB_ID"));
+    let result = follow(&parts, &granted, &mut console, Signals::new(signals)?).await;
+    listeners.abort_all();
     if let Ok(code) = result {
-        // This fails only if the job has ended.
-        let _ = wire::write(&mut to_hub, &Message::Ended(Ended { code, ..Ended::default() }).into()).await;
+        for hub in &mut hubs {
+            // This fails only if the job has ended.
+            let _ = wire::write(hub, &Message::Ended(Ended { code, ..Ended::default() }).into()).await;
+        }
     }
     match result {
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(BROKEN_PIPE),
@@ -138,51 +177,55 @@ pub(super) async fn run_step(mut context: JobContext, mut step: Step) -> io::Res
 }
 
 async fn follow(
-    step: &Step,
+    parts: &[Part],
     granted: &Granted,
-    env: BTreeMap<String, String>,
-    context: &JobContext,
     console: &mut OutputWriter,
     mut signals: Signals,
 ) -> io::Result<i32> {
+    let Part { context, step, .. } = &parts[0];
     let count = granted.ranks.len();
     let (events, mut inbox) = mpsc::channel::<TaskEvent>(MAX_QUEUED_FRAMES);
     let mut connections = JoinSet::new();
     let mut orders = Vec::with_capacity(count);
-    let directory = match step.directory.as_str() {
-        "" => std::env::current_dir()?.display().to_string(),
-        directory => directory.to_owned(),
-    };
-    let run = Run {
-        command: step.command.clone(),
-        directory,
-        env,
-        step: granted.clone(),
-        task: 0,
-        input: step.input,
-        reports_memory: step.memory_limit.is_some(),
-        terminal: None,
-        inherits_job_env: step.inherits_job_env,
-        has_output_file: step.output.is_some(),
-    };
-    let mut pmix = None;
-    if step.pmix {
-        let hosts: Vec<&str> = (0..count).map(|task| console.host(task)).collect();
-        pmix = tokio::select! {
-            servers = Servers::start(context, &run, &hosts) => servers?,
-            number = signals.next_fatal() => return Ok(128 + number),
+    let (mut pmix, mut step_of_task) = (None, Vec::with_capacity(count));
+    for Part { context, step: own, granted: share } in parts {
+        let directory = match own.directory.as_str() {
+            "" => std::env::current_dir()?.display().to_string(),
+            directory => directory.to_owned(),
         };
-    }
-    for (task, rank) in granted.ranks.iter().enumerate() {
-        let (sender, outbox) = mpsc::unbounded_channel();
-        orders.push(sender);
-        let terminal = step.terminal.filter(|_| task == 0).map(|size| size());
-        let input = step.input && (task == 0 || step.terminal.is_none());
-        let mut run = Run { task: u32::try_from(task).unwrap_or(0), terminal, input, ..run.clone() };
-        run.env.extend(
-            pmix.as_mut().and_then(|servers| servers.variables.remove(&run.task)).unwrap_or_default(),
-        );
-        connections.spawn(relay(context.clone(), *rank, run, outbox, events.clone()));
+        // The masks are indexed by task, and absent if the part has not requested GPUs.
+        let earlier = vec![0; if share.gpus.is_empty() { 0 } else { orders.len() }];
+        let run = Run {
+            command: own.command.clone(),
+            directory,
+            env: environment::sent(own.env.clone(), &share.launcher_env),
+            step: Granted { gpus: [earlier, share.gpus.clone()].concat(), ..granted.clone() },
+            task: 0,
+            input: step.input,
+            reports_memory: own.memory_limit.is_some(),
+            terminal: None,
+            inherits_job_env: own.inherits_job_env,
+            has_output_file: own.output.is_some(),
+        };
+        if own.pmix {
+            let hosts: Vec<&str> = (0..count).map(|task| console.host(task)).collect();
+            pmix = tokio::select! {
+                servers = Servers::start(context, &run, &hosts) => servers?,
+                number = signals.next_fatal() => return Ok(128 + number),
+            };
+        }
+        for rank in &share.ranks {
+            let (task, (sender, outbox)) = (orders.len(), mpsc::unbounded_channel());
+            orders.push(sender);
+            step_of_task.push(own);
+            let terminal = step.terminal.filter(|_| task == 0).map(|size| size());
+            let input = step.input && (task == 0 || step.terminal.is_none());
+            let mut run = Run { task: u32::try_from(task).unwrap_or(0), terminal, input, ..run.clone() };
+            run.env.extend(
+                pmix.as_mut().and_then(|servers| servers.variables.remove(&run.task)).unwrap_or_default(),
+            );
+            connections.spawn(relay(context.clone(), *rank, run, outbox, events.clone()));
+        }
     }
     drop(events);
     let broadcast = |message: Message| {
@@ -230,7 +273,7 @@ async fn follow(
                         }
                         Message::Memory(bytes) => {
                             memory[task] = bytes;
-                            if let Some(excess) = excess(step, granted, &memory, task).filter(|_| !ending) {
+                            if let Some(excess) = excess(step_of_task[task], granted, &memory, task).filter(|_| !ending) {
                                 firefly_types::eprintln!(
                                     "srun: step {id} ran out of memory on {}: {excess}; request more with --mem",
                                     console.host(task)
@@ -495,12 +538,14 @@ struct Task {
 }
 
 impl OutputWriter {
-    fn open(step: &Step, granted: &Granted, context: &JobContext) -> io::Result<Self> {
-        let hosts = context.hosts();
+    fn open(parts: &[Part], granted: &Granted) -> io::Result<Self> {
+        let Part { context, step, .. } = &parts[0];
+        let hosts = Vec::from_iter(parts.iter().flat_map(|part| part.context.hosts()));
+        let steps = parts.iter().flat_map(|part| part.granted.ranks.iter().map(|_| &part.step));
         let variable = |name: &str| context.own.get(name).cloned().unwrap_or_default();
         let mut opened: BTreeMap<PathBuf, Arc<File>> = BTreeMap::new();
         let mut tasks = Vec::with_capacity(granted.ranks.len());
-        for (task, rank) in (0..).zip(&granted.ranks) {
+        for ((task, rank), step) in (0..).zip(&granted.ranks).zip(steps) {
             let node = rank / granted.ranks_per_node.max(1);
             let host = hosts.get(node as usize).copied().unwrap_or_default().to_owned();
             let mut file = |pattern: &Option<String>| {

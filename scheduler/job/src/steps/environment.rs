@@ -6,8 +6,8 @@ use super::wire::{Granted, Run};
 use crate::network_defaults::{self, RENDEZVOUS_OPTIONS};
 use crate::tasks::{RENDEZVOUS_VARIABLES, per_node_list, select_torch_variables};
 use crate::variables::{
-    CODE_CHECK, CODE_COPY, DEFAULTS, DEVICE_ORDER, GPU_NUMA_NODES, JOB_SECRET, REDUCE_SECRET, STEP_ID,
-    STEPS, VISIBLE_DEVICES,
+    CODE_CHECK, CODE_COPY, DEFAULTS, DEVICE_ORDER, GPU_NUMA_NODES, HOSTS, JOB_SECRET, REDUCE_SECRET, ROLE,
+    SETTINGS, STEP_ID, STEPS, VISIBLE_DEVICES,
 };
 use std::collections::BTreeMap;
 
@@ -73,7 +73,9 @@ pub(super) fn sent(
 pub fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let Granted { step, ranks, ranks_per_node, address, port, .. } = &run.step;
     let mut env = run.env.clone();
-    for name in PER_RANK {
+    // The script may belong to another component of a heterogeneous job.
+    let of_component = [HOSTS, SETTINGS, ROLE, "ROLE_NAME", "FIREFLY_JOB_ID"];
+    for name in PER_RANK.into_iter().chain(of_component.into_iter().filter(|_| own.contains_key(ROLE))) {
         env.extend(own.get(name).map(|value| (name.to_owned(), value.clone())));
     }
     // Workflow managers unset Slurm's variables before they call `srun`.
@@ -108,8 +110,16 @@ pub fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<String, St
     let first_here = run.task as usize - local;
     let tasks_here: Vec<String> =
         (first_here..first_here + here as usize).map(|task| task.to_string()).collect();
-    let hosts: Vec<&str> =
-        own.get("SLURM_JOB_NODELIST").map(|list| list.split(',').collect()).unwrap_or_default();
+    if !run.step.hosts.is_empty() {
+        env.extend(
+            ["SLURM_JOB_NODELIST", "SLURM_NODELIST"].map(|name| (name.into(), run.step.hosts.join(","))),
+        );
+        env.insert("SLURM_JOB_NUM_NODES".into(), run.step.hosts.len().to_string());
+    }
+    let hosts: Vec<&str> = match &run.step.hosts[..] {
+        [] => own.get("SLURM_JOB_NODELIST").map(|list| list.split(',').collect()).unwrap_or_default(),
+        all => all.iter().map(String::as_str).collect(),
+    };
     let hosts: Vec<&str> = nodes.iter().filter_map(|(node, _)| hosts.get(*node as usize).copied()).collect();
     let (rank, size, nodes) = (run.task.to_string(), ranks.len().to_string(), nodes.len().to_string());
     let (local, here, node_rank) = (local.to_string(), here.to_string(), node_rank.to_string());
@@ -145,6 +155,11 @@ pub fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<String, St
     }
     select_torch_variables(&mut env, |name| run.env.contains_key(name));
     env
+}
+
+/// The variable that tells a script's `srun` which values are the launcher's. The hub of another component cannot.
+pub fn defaults_variable(launcher_env: &BTreeMap<String, String>) -> (&'static str, String) {
+    (DEFAULTS, serde_json::to_string(launcher_env).unwrap_or_default())
 }
 
 /// Records which values a task has got by default, so that an `srun` in it does not pass them on as the user's.
@@ -188,7 +203,7 @@ mod tests {
             address: "b".into(),
             port: 7,
             launcher_env: launcher_env.clone(),
-            job_env: BTreeMap::new(),
+            ..Granted::default()
         };
         let run = Run { env: sent(script, &launcher_env), step, task: 2, ..Run::default() };
         let own = map(&[

@@ -95,6 +95,9 @@ pub struct Granted {
     /// The job's variables that name output files, for an `srun` that lacks them.
     #[serde(default)]
     pub job_env: BTreeMap<String, String>,
+    /// In a step over several components, the hosts of all of them, to which `ranks` then refers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hosts: Vec<String>,
 }
 
 /// The command for one task of a step.

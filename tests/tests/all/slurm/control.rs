@@ -49,7 +49,7 @@ fn a_queued_job_is_expected_at_the_time_limit_of_the_job_ahead() {
     let (cluster, work_dir) = start();
     let run = |line: &[&str]| tool(&cluster, &work_dir, line);
     for _ in 0..2 {
-        run(&["sbatch", "-N2", "-t", "2-0", "--wrap", "sleep 600"]).ok();
+        run(&["sbatch", "-N2", "--exclusive", "-t", "2-0", "--wrap", "sleep 600"]).ok();
     }
     eventually("the first runs", || run(&["squeue", "-h", "-j", "1", "-o", "%t"]).ok() == "R\n");
     // Both times advance while the job starts, so they may fall into different minutes.

@@ -62,5 +62,6 @@ fn steps_follow_their_variables_and_their_worst_result_is_recorded() {
     assert_eq!(run(&["sacct", "-nXP", "-j2", "-o", "AllocCPUS,ReqCPUS"]).ok(), format!("{cores}|2\n"));
     let straggler = run(&["srun", "-n2", "--wait=1", "sh", "-c", "[ $SLURM_PROCID = 0 ] || sleep 600"]);
     assert_eq!(straggler.code, 143, "{straggler:?}");
-    run(&["sbatch", "--reservation=night", "--wrap", "true"]).fails(2, "--reservation is not supported");
+    run(&["sbatch", "--deadline=now", "--wrap", "true"]).fails(2, "--deadline is not supported");
+    run(&["sbatch", "--reservation=night", "--wrap", "true"]).fails(2, "no reservation");
 }

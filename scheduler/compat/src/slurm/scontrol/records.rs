@@ -23,10 +23,11 @@ pub(super) fn job(row: &JobRow) -> Vec<String> {
         };
         format!(" ArrayJobId={array} ArrayTaskId={}{throttle}", row.array_numbers())
     });
+    let component = row.component().map(|(job, offset)| format!(" HetJobId={job} HetJobOffset={offset}"));
     let listed = |names: &[String]| or_null(Some(hosts::list(names.iter().map(String::as_str))));
     let (code, signal) = row.exit();
     let mut lines = vec![
-        format!("JobId={}{} JobName={}", job.job_id, array.unwrap_or_default(), spec.name),
+        format!("JobId={}{} JobName={}", job.job_id, array.or(component).unwrap_or_default(), spec.name),
         format!("UserId={}({}) GroupId={}", spec.user, spec.uid, spec.gid),
         format!(
             "Priority={} Account={} QOS={}",
@@ -99,7 +100,7 @@ pub(super) fn job(row: &JobRow) -> Vec<String> {
             format!("StdOut={}", file(&spec.output)),
         ]);
     }
-    lines.extend((spec.gpus_per_node > 0).then(|| format!("TresPerNode=gres:gpu:{}", spec.gpus_per_node)));
+    lines.extend(row.gres().map(|gres| format!("TresPerNode={gres}")));
     lines
 }
 
