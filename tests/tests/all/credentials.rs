@@ -78,7 +78,7 @@ fn only_the_jobs_of_one_user_share_a_reduce_secret() {
         let line = ["run", "-w", dir.to_str().unwrap(), "sh", "-c", program];
         let mut command = token_command(&cluster, dir, token, &line);
         command.env("FIREFLY_REDUCE_SECRET", inherited);
-        assert_eq!(ran(command).ok().trim(), "***");
+        assert_eq!(ran(command).ok().trim(), "*".repeat(64));
         std::fs::read_to_string(dir.join("value")).unwrap().trim().to_owned()
     };
     let first = secret_of(&ann, "");
