@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 _EXIT_CANNOT_RUN = 126
 # `code_check.c` checks a file that is opened with this otherwise pointless combination.
 _CHECK_FLAGS = os.O_PATH | os.O_NOCTTY
+_NAME_MODULUS = 2_147_483_629
 
 
 def install() -> None:
@@ -136,16 +137,18 @@ class _Snapshot:
 def _watch_modules() -> None:
     """Shows modules to `code_check.c`. It sees neither the source of cached bytecode, nor what the dynamic loader opens."""
 
-    def check(path: str) -> None:
+    def check(path: str, module: str = "") -> None:
         # Most imports end here, without a system call.
         if "/lib/python" not in path and os.path.isfile(path):
-            os.close(os.open(path, _CHECK_FLAGS))
+            # A new file can shadow a top-level module, so its name is an input too. The unused mode carries its checksum.
+            name = 0 if "." in module else int.from_bytes(os.fsencode(module), "big") % _NAME_MODULUS
+            os.close(os.open(path, _CHECK_FLAGS, name))
 
     def watch(loader_class: type, method: str) -> None:
         load = getattr(loader_class, method)
 
         def checked_load(loader: Any, *arguments: Any, **options: Any) -> Any:
-            check(os.fspath(loader.path))
+            check(os.fspath(loader.path), str(loader.name))
             return load(loader, *arguments, **options)
 
         setattr(loader_class, method, checked_load)

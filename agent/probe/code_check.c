@@ -3,7 +3,8 @@
 // A comparison of directories cannot tell a job's code from the other files of a checkout, nor the user's edits from the
 // job's output. So the job's processes report what they use, under one rule:
 //
-// - An input is a source file from before the job that an attempt has used, or a link on the way to it.
+// - An input is a source file from before the job that an attempt has used, a link on the way to it, or the name
+//   under which Python has imported it.
 // - It stops being one when the job writes to it, or replaces a directory above it.
 // - A restart must not use new content through an input that has changed since the first attempt.
 //
@@ -25,8 +26,8 @@
 #define MAX_READ_BYTES (1 << 20)
 // The shim ends the rank well within this time. An exit would let the calling script continue.
 #define SHIM_TIMEOUT_S 60
-// `_firefly_code.py` opens a module with these flags.
-#define MODULE_FLAGS (O_PATH | O_NOCTTY)
+// `_firefly_code.py` opens a module with these flags, and passes the checksum of its name as the mode.
+#define IS_MODULE(flags) ((flags & (O_PATH | O_NOCTTY)) == (O_PATH | O_NOCTTY))
 #define EMPTY_DIGEST 2166136261u
 #define IS_TYPE(found, type) (((found).stx_mode & 0170000) == type)
 #define LINK 0120000
@@ -138,13 +139,14 @@ static void record(int file, const char *list, unsigned digest) {
     if (!is_listed(digest, list)) syscall(SYS_write, file, text, stpcpy(append_number(text + 1, digest), " ") - text);
 }
 
-// Records an input, and the directories above it. A file also has a `content`.
-static void record_input(const char *path, enum kind kind, const unsigned *content) {
+// Records an input, and the directories above it. Only a file has a `content`, and it may be a `module`.
+static void record_input(const char *path, enum kind kind, unsigned content, unsigned module) {
     char list[MAX_LIST_BYTES];
     int file = open_records(list);
     if (file < 0) return;
-    if (kind == CODE && strlen(list) > MAX_CODE_BYTES) record(file, list, INCOMPLETE), path = "";
-    else if (content) record(file, list, *content);
+    if (kind == CODE && strlen(list) > MAX_CODE_BYTES) record(file, list, INCOMPLETE), path = "", content = module = 0;
+    if (content) record(file, list, content);
+    if (module) record(file, list, module);
     for (unsigned key = EMPTY_DIGEST; *path; path++)
         if (key = hash(key, path, 1), path[1] == '/' || !path[1]) record(file, list, key);
     syscall(SYS_close, file);
@@ -208,7 +210,7 @@ static void check_links(const char *name, const char *path, unsigned content) {
         *at = 0;
         if (read_status(full, AT_SYMLINK_NOFOLLOW, &found) && IS_TYPE(found, LINK) && locate(full, link)) {
             refuse_edit(link, &found, content, 0);
-            if (changed_ms(&found) <= since_ms) record_input(link, SETTINGS, NULL);
+            if (changed_ms(&found) <= since_ms) record_input(link, SETTINGS, 0, 0);
         }
         *at = next;
     }
@@ -225,7 +227,7 @@ static unsigned hash_content(const char *path, const struct statx *found) {
 }
 
 // Checks a file that this process uses, or notes where it is from if the process `copies` it.
-static void check(const char *name, enum kind kind, int copies) {
+static void check(const char *name, enum kind kind, int copies, unsigned module) {
     char path[PATH_MAX], origin[MAX_PATH + 32];
     struct statx found;
     if (HAS(name, FOREIGN) || !read_status(name, 0, &found) || !IS_TYPE(found, REGULAR)) return;
@@ -242,8 +244,9 @@ static void check(const char *name, enum kind kind, int copies) {
         return;
     }
     check_links(name, path, content);
-    refuse_edit(path, &found, content, kind == CODE && (!has_records || is_listed(INCOMPLETE, earlier)));
-    if (changed_ms(&found) <= since_ms) record_input(path, kind, &content);
+    int is_unknown = kind == CODE && (!has_records || is_listed(INCOMPLETE, earlier));
+    refuse_edit(path, &found, content, is_unknown || (module && is_listed(module, earlier)));
+    if (changed_ms(&found) <= since_ms) record_input(path, kind, content, module);
 }
 
 static int is_python_copying(void) {
@@ -258,7 +261,7 @@ static int is_python_copying(void) {
 }
 
 // It is not inlined, so that opening data needs no large buffers on the stack.
-__attribute__((noinline)) static void check_opened(int directory, const char *name, int flags, enum kind kind) {
+__attribute__((noinline)) static void check_opened(int directory, const char *name, int flags, enum kind kind, unsigned module) {
     char full[PATH_MAX], path[PATH_MAX];
     if (!expand(directory, name, full)) return;
     if ((flags & O_ACCMODE) != O_RDONLY) {
@@ -268,7 +271,7 @@ __attribute__((noinline)) static void check_opened(int directory, const char *na
     int copies = remaining[CODE] > 0 && (is_copier || is_python_copying());
     // Without records, settings cannot be told from output, except those among the arguments.
     if (copies || (!has_records && is_among(after(name, "/"), named_settings))) kind = CODE;
-    if (remaining[kind] > 0) remaining[kind]--, check(full, kind, copies);
+    if (remaining[kind] > 0) remaining[kind]--, check(full, kind, copies, module);
 }
 
 // Another process may have used such a file as its program or its settings.
@@ -277,12 +280,12 @@ static int may_be_input(const char *path) {
     return suffix == name || is_among(suffix, " json out so ");
 }
 
-static void note_open(int directory, const char *name, int flags) {
+static void note_open(int directory, const char *name, int flags, int mode) {
     int is_sourced = source_builtin && this_shell_builtin == source_builtin && !HAS(name, INSTALLED);
-    enum kind kind = is_sourced || (flags & MODULE_FLAGS) == MODULE_FLAGS ? CODE : kind_of(name);
+    enum kind kind = is_sourced || IS_MODULE(flags) ? CODE : kind_of(name);
     if ((kind == DATA && !(flags & O_ACCMODE && may_be_input(name))) || HAS(name, FOREIGN)) return;
     int saved = *__errno_location();
-    check_opened(directory, name, flags, kind);
+    check_opened(directory, name, flags, kind, IS_MODULE(flags) ? mode : 0);
     *__errno_location() = saved;
 }
 
@@ -296,7 +299,7 @@ static int note_replacement(int result, int directory, const char *name) {
 }
 
 static void check_program(const char *path) {
-    if (path && !HAS(path, INSTALLED) && !is_among(after(path, "/"), " ff ")) check(path, CODE, 0);
+    if (path && !HAS(path, INSTALLED) && !is_among(after(path, "/"), " ff ")) check(path, CODE, 0, 0);
 }
 
 // A program that is linked statically, or that is found through PATH, may never load this library.
@@ -320,7 +323,7 @@ void check_unobserved_program(const char *path, char *const arguments[], char *c
         while (*++arguments) {
             const char *word = after(*arguments, "=@");
             enum kind kind = is_among(after(word, "."), " json ") ? SETTINGS : kind_of(word);
-            if (kind != DATA) check(word, kind, 0);
+            if (kind != DATA) check(word, kind, 0, 0);
         }
     }
     *__errno_location() = saved;
@@ -370,14 +373,14 @@ __attribute__((constructor)) static void find_next_functions(void) {
 static int open_and_note(int directory, const char *path, int flags, int mode) {
     int file = next_openat ? next_openat(directory, path, flags, mode)
                            : syscall(SYS_openat, directory, path, flags | O_LARGEFILE, mode);
-    if (file >= 0 && until_ms) note_open(directory, path, flags);
+    if (file >= 0 && until_ms) note_open(directory, path, flags, mode);
     return file;
 }
 
 #define OPEN(directory)                                                                                                \
     va_list rest;                                                                                                      \
     va_start(rest, flags);                                                                                             \
-    int mode = flags & (O_CREAT | __O_TMPFILE) ? va_arg(rest, int) : 0;                                                \
+    int mode = flags & (O_CREAT | __O_TMPFILE) || IS_MODULE(flags) ? va_arg(rest, int) : 0;                            \
     va_end(rest);                                                                                                      \
     return open_and_note(directory, path, flags, mode)
 #define ALIAS(name, target) __typeof__(target) name __attribute__((alias(#target)))
@@ -389,7 +392,7 @@ void *fopen(const char *path, const char *mode) {
     // The constructors of other libraries may run before ours.
     if (!next_fopen && !_IO_fopen) find_next_functions();
     void *stream = (next_fopen ? next_fopen : _IO_fopen)(path, mode);
-    if (stream && until_ms) note_open(AT_FDCWD, path, *mode == 'r' && !strstr(mode, "+") ? O_RDONLY : O_RDWR);
+    if (stream && until_ms) note_open(AT_FDCWD, path, *mode == 'r' && !strstr(mode, "+") ? O_RDONLY : O_RDWR, 0);
     return stream;
 }
 

@@ -5,7 +5,7 @@
 
 use crate::files::Prepare;
 use scheduler_job::variables::{
-    CODE_CHECK, CODE_COPY, MAX_CODE_DIGESTS, UV_ENVIRONMENT, UV_ROOT_ENVIRONMENT,
+    CODE_CHECK, CODE_COPY, MAX_CODE_DIGESTS, ROLE, ROLES, UV_ENVIRONMENT, UV_ROOT_ENVIRONMENT,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -135,12 +135,34 @@ pub(super) fn exempt_sessions(env: &mut BTreeMap<String, String>) {
     }
 }
 
-pub(super) fn change_message(prepare: &Prepare, path: &str) -> String {
+/// `env` is the rank's environment.
+pub(super) fn change_message(prepare: &Prepare, env: &BTreeMap<String, String>, path: &str) -> String {
+    // A job with roles can be requeued only through its main role.
+    let main = env.get(ROLES).and_then(|roles| roles.split(',').next());
+    let main = main.and_then(|role| env.get(&format!("{ROLE}_{role}_JOB_ID").to_uppercase())?.parse().ok());
     let advice = if prepare.snapshot.is_empty() { ", or submit with --snapshot" } else { "" };
     format!(
         "cannot restart the job: {} has changed since its first attempt; run `ff job requeue j{}` to continue with \
          the new code{advice}",
         crate::check_result::clean(path),
-        prepare.job
+        main.unwrap_or(prepare.job)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_role_is_told_to_requeue_its_main_role() {
+        let message = |env: &[(&str, &str)]| {
+            let env = env.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
+            change_message(&Prepare { job: 2, ..Prepare::default() }, &env, "t.py")
+        };
+        assert!(message(&[]).contains("requeue j2`"));
+        assert!(
+            message(&[(ROLES, "trainer,rollout"), ("FIREFLY_ROLE_TRAINER_JOB_ID", "1")])
+                .contains("requeue j1`")
+        );
+    }
 }

@@ -483,7 +483,7 @@ impl Shim {
         self.code_checked = Instant::now();
         self.collect_code_digests();
         let path = launch::read_status_file(&self.dir, code::EDITED_FILE)?;
-        Some(code::change_message(&self.prepare, path.split_once('\0')?.0))
+        Some(code::change_message(&self.prepare, &self.env, path.split_once('\0')?.0))
     }
 
     /// Takes the checksums of the code that rank 0 has used, if there are new ones.

@@ -312,7 +312,7 @@ async fn nothing_runs_after_a_stopped_program() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_script_runs_its_term_trap_at_once_and_its_exit_trap_sees_a_failure() {
-    let cluster = Cluster::start(quick(), &[2]).await;
+    let cluster = Cluster::start(quick(), &[3]).await;
     let dir = cluster.dir.path();
     let ready = "touch $FIREFLY_JOB_ID.0.ready";
     let note = "echo $? > $FIREFLY_JOB_ID.status";
@@ -321,6 +321,8 @@ async fn a_stopped_script_runs_its_term_trap_at_once_and_its_exit_trap_sees_a_fa
     std::fs::write(dir.join("ignoring.py"), ignoring).unwrap();
     let commands = [
         format!("exec bash -c 'trap \"{}\" EXIT; sleep 1000 & {ready}; wait'", note.replace("$?", "\\$?")),
+        // The script continues after its trap, as under Slurm, but sees that its program was killed.
+        format!("trap : TERM; sh -c '{ready}; exec sleep 1000'; {note}"),
         // Only the trap can end this program before the grace period is over.
         format!("trap '{note}; kill -KILL $!; exit' TERM; python3 -S ignoring.py '{ready}' & wait"),
     ];
