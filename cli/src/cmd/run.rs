@@ -28,7 +28,8 @@ use std::process::ExitCode;
 /// If the job has not started after two seconds, the reason is shown, as by `ff job why`.
 ///
 /// Exit code: 0 if the job succeeded, otherwise the program's exit code (128 plus the signal number if a signal killed
-/// it). 1 if the job failed in another way or was stopped, 2 for wrong usage, 130 after Ctrl-C.
+/// it). 1 if the job failed in another way or was stopped, 2 for wrong usage, 130 after Ctrl-C. 141 if
+/// the reader of its output has exited, which stops a job without --output.
 #[derive(clap::Args, Clone, Debug)]
 #[command(
     after_help = "Examples:\n  ff run python train.py\n  ff run -n 2 -r 4 --max-restarts 3 python train.py --epochs 10\n  ff run --pty --gpus 1 bash\n  ff run -d --name eval -- ./eval.sh   (then: ff job logs -f eval)\n  ff run -n 2:8 --suspendable -- python train.py   (elastic: 2 to 8 nodes)\n  ff run -n 16 --group a100 --suspendable=120s --time-limit 2d -- python pretrain.py\n  ff run -d --gpus 1 --cores 8 --array 100%10 -- ./sweep.sh   (index in $FIREFLY_ARRAY_INDEX)"
@@ -58,6 +59,12 @@ pub async fn run(args: RunArgs, global: &Global) -> Result<ExitCode> {
     let context = global.open()?;
     let spec = wanted.into_spec(&args.spec, &context).await?;
     if args.detach {
+        if scheduler_client::has_own_input() {
+            let advice = "omit -d, let the job read a file, or add `< /dev/null`";
+            anyhow::bail!(firefly_context::Usage(format!(
+                "cannot pass standard input to a detached job: {advice}"
+            )));
+        }
         submit_detached(&context, spec, global.json).await?;
         return Ok(ExitCode::SUCCESS);
     }

@@ -4,6 +4,7 @@ use anyhow::Result;
 use firefly_context::{Context, sentence};
 use firefly_proto::scheduler::{InputChunk, Terminal};
 use firefly_types::JobId;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::io::{self, IsTerminal};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,6 +30,19 @@ pub fn has_input_to_forward(pty: bool) -> bool {
         m.file_type().is_char_device() && null_device.is_ok_and(|null| m.rdev() == null)
     };
     !std::io::stdin().is_terminal() && std::fs::metadata("/proc/self/fd/0").is_ok_and(|m| !is_null(m))
+}
+
+/// Whether data have been piped or redirected into this very command. Input that it shares with its parent, as in a
+/// `while read` loop, is meant for that. An empty pipe is what ssh and many runners of scripts provide.
+pub fn has_own_input() -> bool {
+    const WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
+    let input_of =
+        |process: &str| std::fs::metadata(format!("/proc/{process}/fd/0")).map(|m| (m.dev(), m.ino()));
+    let (stdin, parent) = (io::stdin(), std::os::unix::process::parent_id().to_string());
+    has_input_to_forward(false)
+        && input_of(&parent).is_ok_and(|theirs| input_of("self").is_ok_and(|ours| ours != theirs))
+        && poll(&mut [PollFd::new(&stdin, PollFlags::IN)], Some(&WAIT)).is_ok()
+        && rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0)
 }
 
 /// The size of the current terminal.

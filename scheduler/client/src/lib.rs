@@ -32,7 +32,7 @@ pub use environment::{inherit_environment, is_own};
 pub use firefly_types::clock::unix_ms as now_ms;
 pub use follow::{ClosedOutput, Printer, follow};
 pub use given::Given;
-pub use input::{has_input_to_forward, terminal};
+pub use input::{has_input_to_forward, has_own_input, terminal};
 pub use nodes::Nodes;
 pub use pins::{repeated_pin, requested_pin};
 pub use relay::{ALLOCATION, RemoteJob, enter};

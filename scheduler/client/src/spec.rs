@@ -471,6 +471,17 @@ fn complete(spec: &mut JobSpec) -> Result<()> {
     for path in [&spec.working_directory, &spec.output, &spec.error] {
         firefly_context::input::refuse_url(path.as_ref())?;
     }
+    // No shell expands the tilde in a job file, or after `--output=`. Slurm takes it literally.
+    if let Some(home) = std::env::var("HOME").ok().filter(|_| !spec.slurm) {
+        let pattern = home.replace('%', "%%");
+        for (path, home) in
+            [(&mut spec.working_directory, &home), (&mut spec.output, &pattern), (&mut spec.error, &pattern)]
+        {
+            if Path::new(path).starts_with("~") {
+                path.replace_range(..1, home);
+            }
+        }
+    }
     spec.name = match spec.name.trim() {
         "" => default_name(&spec.command),
         name => name.to_owned(),

@@ -2,13 +2,14 @@
 
 use crate::attach::{JobOutput, MAX_ATTACHED_RANKS};
 use crate::credentials::is_credential;
-use crate::follow::{Printer, follow_into};
+use crate::follow::{ClosedOutput, Printer, follow_into};
 use crate::status::{state_word, to_json, why};
 use crate::{Nodes, input};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Context, STATE_VARIABLE, Usage, sentence};
 use firefly_proto::scheduler::{
-    GetJobRequest, Job, JobSpec, JobState, LogsRequest, SubmitReply, SubmitRequest, UpdateJobRequest,
+    GetJobRequest, Job, JobSpec, JobState, LogsRequest, StopJobRequest, SubmitReply, SubmitRequest,
+    UpdateJobRequest,
 };
 use firefly_types::text::visible;
 use firefly_types::{Backoff, ErrorKind, JobId, NodeId};
@@ -22,6 +23,9 @@ use std::time::{Duration, Instant};
 
 /// The exit code after Ctrl-C, as in shells. The job continues.
 const EXIT_DETACHED: u8 = 130;
+
+/// The exit code of a program that SIGPIPE has ended.
+const EXIT_CLOSED_OUTPUT: u8 = 141;
 
 const DETACH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -43,7 +47,7 @@ pub struct FollowOptions {
     pub omits: [bool; 2],
     /// Connects rank 0 to this terminal.
     pub pty: bool,
-    /// Fails with [`ClosedOutput`](crate::ClosedOutput) once nobody reads standard output.
+    /// The job does not outlive this command.
     pub ends_with_reader: bool,
 }
 
@@ -78,7 +82,8 @@ pub fn attached(spec: JobSpec, pty: bool) -> Result<JobSpec> {
     Ok(mode.apply(JobSpec { input, terminal: pty.then(input::terminal), ..spec }))
 }
 
-/// Submits a job and follows it to its end. Ctrl-C leaves the job running.
+/// Submits a job and follows it to its end. Ctrl-C leaves the job running. Like a local program, the job is stopped
+/// when nobody reads its output any more.
 pub async fn submit_and_follow(context: &Context, spec: JobSpec, options: FollowOptions) -> Result<ExitCode> {
     let spec = attached(spec, options.pty)?;
     let id = submit(context, spec.clone()).await?;
@@ -86,7 +91,10 @@ pub async fn submit_and_follow(context: &Context, spec: JobSpec, options: Follow
         eprintln!("ff: {id} submitted");
     }
     tokio::select! {
-        result = follow_to_end(context, id, &spec, options) => result.map(|job| exit_code(&job)),
+        result = follow_to_end(context, id, &spec, options) => match result {
+            Err(error) if error.is::<ClosedOutput>() => stop_unread(context, id).await,
+            result => result.map(|job| exit_code(&job)),
+        },
         _ = tokio::signal::ctrl_c() => {
             eprintln!("\nff: detached from {id}, which continues. Follow: ff job logs -f {id}   Stop: ff job stop {id}");
             // Without this, each later attempt or job of an array would first wait for this command.
@@ -99,7 +107,20 @@ pub async fn submit_and_follow(context: &Context, spec: JobSpec, options: Follow
     }
 }
 
-/// Prints a job's output and forwards its input until it ends. Fails if the job has succeeded with only a part of either.
+async fn stop_unread(context: &Context, id: JobId) -> Result<ExitCode> {
+    let mut scheduler = context.scheduler().await?;
+    let request = StopJobRequest { job: id.to_string(), reason: "nobody reads its output any more".into() };
+    if let Err(status) = scheduler.stop_job(request).await {
+        let job = scheduler.get_job(GetJobRequest { job: id.to_string() }).await;
+        if !job.is_ok_and(|job| crate::is_final(job.get_ref())) {
+            return Err(sentence(&status).context(format!("cannot stop {id}, whose output nobody reads")));
+        }
+    }
+    Ok(ExitCode::from(EXIT_CLOSED_OUTPUT))
+}
+
+/// Prints a job's output and forwards its input until it ends. Fails if the job has succeeded with only a part of either,
+/// and with [`ClosedOutput`] once nobody reads standard output, unless the job has an output file.
 pub async fn follow_to_end(
     context: &Context,
     id: JobId,
@@ -109,7 +130,7 @@ pub async fn follow_to_end(
     let FollowOptions { json, quiet, prefix, tasks, omits, pty, ends_with_reader } = options;
     let mut printer = Printer::new(json, prefix);
     (printer.quiet, printer.tasks, printer.omits, printer.ends_with_reader) =
-        (quiet, tasks, omits, ends_with_reader);
+        (quiet, tasks, omits, spec.output.is_empty());
     let array_ranks = array_size(spec).map(|_| max_ranks(spec));
     let has_several_writers = array_ranks.is_some() || (max_ranks(spec) > 1 && !spec.batch);
     let output = JobOutput::new(context, id, printer, json || tasks.is_some() || has_several_writers, pty);
@@ -269,26 +290,23 @@ async fn resolve_image(context: &Context, spec: &mut JobSpec) -> Result<()> {
     Ok(())
 }
 
-/// Submits a job, after taking its code snapshot if it asks for one.
+/// Submits a job. It gets a code snapshot of its own if it asks for a new one or names that of another job, whose results
+/// it would otherwise overwrite.
 pub async fn submit(context: &Context, spec: JobSpec) -> Result<JobId> {
-    submit_as(context, spec, None).await
+    resubmit(context, spec, "").await
 }
 
-/// Submits an earlier job's specification. The new job gets its own copy of that job's code `snapshot`.
-pub async fn resubmit(context: &Context, spec: JobSpec, snapshot: &str) -> Result<JobId> {
-    submit_as(context, spec, Some(snapshot)).await
-}
-
-async fn submit_as(context: &Context, mut spec: JobSpec, earlier: Option<&str>) -> Result<JobId> {
+/// Submits an earlier job's specification. A new code snapshot keeps the dependencies of the `earlier` one.
+pub async fn resubmit(context: &Context, mut spec: JobSpec, earlier: &str) -> Result<JobId> {
     crate::pins::resolve(context, &mut spec)?;
     resolve_image(context, &mut spec).await?;
     let snapshot = if spec.snapshot == NEW_SNAPSHOT {
-        Box::pin(Snapshot::take(context, &mut spec, earlier.unwrap_or_default())).await?
-    } else if earlier.is_some() && !spec.snapshot.is_empty() {
+        Box::pin(Snapshot::take(context, &mut spec, earlier)).await?
+    } else if !spec.snapshot.is_empty() {
         Box::pin(Snapshot::renew(context, &mut spec)).await?
     } else {
         // Slurm's commands cannot take a code snapshot, so a refusal would leave them no way to wait.
-        if spec.snapshot.is_empty() && !spec.slurm {
+        if !spec.slurm {
             Box::pin(scheduler_files::dependency_snapshots(context, &spec)).await?;
         }
         return send(context, spec).await;

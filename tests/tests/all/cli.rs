@@ -172,7 +172,9 @@ fn a_closed_pipe_ends_a_command_quietly_and_never_its_work() {
     assert!(unread(&["up"]).0.success());
     // At once, too, all is well.
     cluster.ff(&["status"]).ok();
-    let (ended, said) = unread(&["run", "--name", "long", "--", "seq", "200000"]);
+    let file = cluster.dir().join("long.out");
+    let (ended, said) =
+        unread(&["run", "--name", "long", "-o", file.to_str().unwrap(), "--", "seq", "200000"]);
     assert!(
         ended.success()
             && said.contains("j1 succeeded")

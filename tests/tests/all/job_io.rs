@@ -106,6 +106,13 @@ fn a_command_fails_if_its_input_or_output_is_incomplete() {
     let cluster = Cluster::start_shape(&shape(1));
     assert_eq!(run(&cluster, "ff srun yes | head -1 || echo $?").ok(), "y\n141\n");
     assert!(run(&cluster, "! ff job wait j1").ok().contains("stopped"));
+    assert_eq!(run(&cluster, "ff run yes | head -1 || echo $?").ok(), "y\n141\n");
+    assert!(run(&cluster, "ff job status j2").ok().contains("nobody reads its output"));
+    run(&cluster, "seq 3 | ff run -d wc -l").fails(2, "cannot pass standard input");
+    assert_eq!(
+        run(&cluster, "seq 2 | while read n; do ff run -d true; done; : | ff run -d true").ok(),
+        "j3\nj4\nj5\n"
+    );
     run(&cluster, "ff run echo lost > /dev/full").fails(1, "cannot write to standard output");
     run(&cluster, "ff srun -o /dev/full echo lost").fails(74, "cannot write to /dev/full");
     run(&cluster, "ff srun cat < /").fails(1, "cannot read standard input");

@@ -40,6 +40,9 @@ fn a_rerun_starts_clean_keeps_the_first_results_and_takes_overrides() {
     // The working directory still has the versions that these jobs have changed.
     assert_eq!(rerun("j4").ok(), "new\nlarge\n");
     assert_eq!(rerun("j5").ok(), "new\nlarge\n");
+
+    run("ff job describe j1 > job.toml; ff job wait $(ff job submit -f job.toml -e LR=3)").ok();
+    assert_eq!(["j1", "j7"].map(result), ["lr 1\n", "lr 3\n"]);
 }
 
 #[test]
@@ -254,6 +257,7 @@ fn a_restart_refuses_code_that_it_reaches_indirectly() {
     let (edit, unused, relink) = ("echo >> src/t.py", "echo >> src/unused.py", "ln -sfn new current");
     let copy = "d=$(mktemp -dp .); cp -r src $d; python3 -S $d/src/t.py";
     let archive = "d=$(mktemp -dp .); tar c src | tar xC $d; python3 -S $d/src/t.py";
+    let import = "PYTHONPATH=src python3 -c \"import t\"";
     let own_link = "cat current/c.yaml; d=$(mktemp -dp .); echo $d > $d/c.yaml; ln -sfn $d current";
     // The program that starts the script, the script, the user's edit, and the file that the refusal names.
     let cases = [
@@ -265,6 +269,8 @@ fn a_restart_refuses_code_that_it_reaches_indirectly() {
         ("sh -c", "python3 -S current/t.py", relink, Some("current")),
         ("sh -c", "(cd current; python3 -S t.py)", relink, Some("current")),
         ("sh -c", "python3 -S current/t.py", "ln -sfn old current", None),
+        ("sh -c", import, "echo > t.py", Some("t.py")),
+        ("sh -c", import, "echo > other.py", None),
         ("sh -c", own_link, unused, None),
         ("sh -c", "./static true c.yaml", "echo >> c.yaml", Some("c.yaml")),
         ("sh -c", "ls c.yaml src/*.py", "echo >> c.yaml; echo >> src/t.py", None),

@@ -47,7 +47,7 @@ pub(crate) struct JobFile {
     no_requeue: bool,
     #[serde(skip_serializing_if = "is_default")]
     any_dependency: bool,
-    /// `true` for a new code snapshot, or the path of an existing one.
+    /// `true` for a new code snapshot, or the path of an existing one to copy.
     #[serde(skip_serializing_if = "is_default")]
     snapshot: Option<OrText<bool>>,
     #[serde(skip_serializing_if = "is_default")]
@@ -298,6 +298,9 @@ mod tests {
         let spec = read(text, "ff --max-restarts 0 --name n -e B=2").unwrap();
         assert_eq!((spec.max_restarts, spec.name.as_str(), spec.gpus_per_node), (0, "n", 2));
         assert_eq!([&spec.env["A"], &spec.env["B"]], ["1", "2"]);
+        let at_home = read("command = ['x']\nworkdir = '~'\noutput = '~/o'\nerror = '~e'", "ff").unwrap();
+        let home = std::env::var("HOME").unwrap();
+        assert_eq!([at_home.output, at_home.error], [format!("{home}/o"), format!("{home}/~e")]);
         let routed = read(text, "ff --nccl-route verify").unwrap();
         assert_eq!(routed.env[scheduler_job::nccl::ROUTE_VARIABLE], "verify");
         assert!(read("command = ['x']\ntime_limit = 'soon'", "ff").unwrap_err().contains("line 2"));
