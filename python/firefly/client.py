@@ -19,19 +19,22 @@ from typing import Any
 
 __all__ = ["Job", "JobError", "submit"]
 
+# These options take a list in one value, whereas the others are repeated.
+_COMMA_SEPARATED = ("group", "gpu_type")
+
 
 class JobError(RuntimeError):
     """A request was refused, or a job did not succeed. The message has the cause."""
 
 
-def _ff_job(*arguments: str, env: Mapping[str, str] | None = None, timeout: float | None = None) -> Any:
+def _ff_job(*arguments: str, env: Mapping[str, str | None] | None = None, timeout: float | None = None) -> Any:
     """The JSON that a command prints. `wait` also prints it with the exit code of a job that has failed."""
     ff = shutil.which("ff")
     if ff is None:
         raise JobError("cannot reach the scheduler: the command `ff` is not in PATH; install it, or add its directory")
     done = subprocess.run(
         [ff, "--json", "job", *arguments],
-        env={**os.environ, **(env or {})},
+        env={name: value for name, value in {**os.environ, **(env or {})}.items() if value is not None},
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
@@ -85,15 +88,17 @@ def submit(command: Sequence[object], *, env: Mapping[str, object] | None = None
     """Submits a command, which runs without a shell.
 
     `options` are those of `ff job submit`, such as `nodes=2`, `memory="64GiB"`, `suspendable=True` or `after=[job]`.
-    The job gets this process's environment, and `env` in addition.
+    The job gets this process's environment, and `env` in addition. A value of None removes a variable.
     """
     if isinstance(command, str):
         raise TypeError(f"the command must be a list of words, not the text {command!r}; use shlex.split")
     # The values travel in the environment, because other users can read a command line.
-    variables = {name: str(value) for name, value in (env or {}).items()}
+    variables = {name: None if value is None else str(value) for name, value in (env or {}).items()}
     flags = []
-    for name, given in {**options, "env": list(variables)}.items():
+    for name, given in {**options, "env": [name for name, value in variables.items() if value is not None]}.items():
         flag = "--" + name.replace("_", "-")
         values = given if isinstance(given, list | tuple) else [given]
+        if len(values) > 1 and name in _COMMA_SEPARATED:
+            values = [",".join(map(str, values))]
         flags += [flag if v is True else f"{flag}={v}" for v in values if v is not None and v is not False]
     return Job(_ff_job("submit", *flags, "--", *map(str, command), env=variables)["job"])

@@ -42,6 +42,13 @@ def test_a_job_gets_its_options_and_returns_its_results():
     assert Job(first.id).status()["name"] == "-odd name"
 
 
+def test_none_removes_a_variable_and_a_list_names_several_groups(monkeypatch):
+    monkeypatch.setenv("INHERITED", "1")
+    submit(["sh", "-c", '[ -z "${INHERITED+set}" ]'], env={"INHERITED": None}).wait()
+    with pytest.raises(JobError, match="group.*first"):
+        submit(["true"], group=["first", "second"])
+
+
 def test_a_job_that_does_not_succeed_raises_its_cause():
     with pytest.raises(JobError, match="failed: .*exited with code 3"):
         submit(["sh", "-c", "exit 3"], array=2).wait()
