@@ -90,6 +90,12 @@ impl Gpus {
         Some((average.round() as u32, (mib * 1_048_576.0) as u64))
     }
 
+    /// The thousandths of these GPUs that are idle. A GPU without a reading does not count as idle.
+    pub(crate) fn idle_permille(&self, ids: &[String]) -> u32 {
+        let idle = ids.chunks(1).filter(|id| self.used(id).is_some_and(|(percent, _)| percent < 2)).count();
+        (idle * 1_000).checked_div(ids.len()).and_then(|permille| permille.try_into().ok()).unwrap_or(0)
+    }
+
     /// The utilisation of the busiest GPU of a rank that has run for `uptime`. An idle node is queried rarely, so the
     /// latest reading can precede the rank.
     pub(crate) fn percent_since_start(&self, ids: &[String], uptime: Duration) -> Option<u32> {

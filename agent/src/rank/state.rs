@@ -283,6 +283,7 @@ impl Rank {
         Some(wire::RankActivity {
             waits_for_storage: status.has_unsent_writes
                 || agent.waits_for_storage(status.shim.pid.cast_unsigned()),
+            idle_gpu_permille: agent.gpus.idle_permille(&self.gpus),
             gpu_percent: agent
                 .gpus
                 .percent_since_start(&self.gpus, Duration::from_millis(activity.uptime_ms)),

@@ -191,7 +191,7 @@ pub enum JobCommand {
         /// Job ID or name [default: all running jobs, one line each]
         job: Option<String>,
     },
-    /// Report resource usage by user, group, job or day (accounting)
+    /// Report usage and cost by user, account, GPU type, group, job or day
     ///
     /// Usage is counted in whole UTC days. Running jobs count up to now. Jobs that are no longer retained still count
     /// for their user, group and day.

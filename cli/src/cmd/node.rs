@@ -85,6 +85,40 @@ pub enum Steer {
     /// Schedule maintenance windows, during which nodes run no jobs
     #[command(subcommand)]
     Maintenance(MaintenanceCommand),
+    /// Reserve nodes for a team; `ff node maintenance` lists and cancels reservations
+    Reserve {
+        #[command(flatten)]
+        window: Window,
+        /// A team of the scheduling policy
+        #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        team: String,
+    },
+}
+
+/// The nodes and the time of a maintenance window or a reservation.
+#[derive(clap::Args, Clone, Debug)]
+pub struct Window {
+    /// Node IDs or host names
+    #[arg(required = true, value_name = "NODE")]
+    nodes: Vec<String>,
+    /// Delay until the window begins [default: now]
+    #[arg(long = "in", value_name = "TIME", default_value = "0", hide_default_value = true)]
+    begins_in: Span,
+    /// Duration of the window
+    #[arg(long = "for", value_name = "TIME")]
+    lasts: Span,
+}
+
+impl Window {
+    fn request(&self, known: &[Node]) -> Result<Maintenance> {
+        let from = Duration::from_millis(unix_ms()) + self.begins_in.0;
+        Ok(Maintenance {
+            node_ids: resolve_all(&self.nodes, known)?.iter().map(|n| n.0).collect(),
+            from_unix_ms: millis(from),
+            until_unix_ms: millis(from + self.lasts.0),
+            ..Maintenance::default()
+        })
+    }
 }
 
 /// Maintenance windows. Jobs that are not suspendable do not start on a node if they could run into its
@@ -100,15 +134,8 @@ pub enum MaintenanceCommand {
     ///
     /// Example: `ff node maintenance add n3 n4 --in 12h --for 2h --reason "new switch"`
     Add {
-        /// Node IDs or host names
-        #[arg(required = true, value_name = "NODE")]
-        nodes: Vec<String>,
-        /// Delay until the window begins [default: now]
-        #[arg(long = "in", value_name = "TIME", default_value = "0", hide_default_value = true)]
-        begins_in: Span,
-        /// Duration of the window
-        #[arg(long = "for", value_name = "TIME")]
-        lasts: Span,
+        #[command(flatten)]
+        window: Window,
         /// Reason to record
         #[arg(long, default_value = "maintenance")]
         reason: String,
@@ -143,6 +170,17 @@ async fn steer(command: Steer, global: &Global) -> Result<()> {
     let nodes = match command {
         Steer::Maintenance(command) => {
             return maintenance(command, &known, &mut scheduler, global.json).await;
+        }
+        Steer::Reserve { window, team } => {
+            let request =
+                Maintenance { reason: format!("reserved for {team}"), team, ..window.request(&known)? };
+            return match scheduler.reserve_nodes(request).await {
+                Ok(window) => print_windows(&[window.into_inner()], global.json),
+                Err(status) if status.code() == tonic::Code::Unimplemented => {
+                    anyhow::bail!("cannot reserve nodes: the scheduler is too old; upgrade it")
+                }
+                Err(status) => Err(sentence(&status)),
+            };
         }
         Steer::Ls => known,
         Steer::Off { node } => {
@@ -243,16 +281,8 @@ async fn maintenance(
             let reply = scheduler.list_maintenance(ListMaintenanceRequest {}).await;
             reply.map_err(|s| sentence(&s))?.into_inner().windows
         }
-        MaintenanceCommand::Add { nodes, begins_in, lasts, reason } => {
-            let from = Duration::from_millis(unix_ms()) + begins_in.0;
-            let request = Maintenance {
-                id: 0,
-                node_ids: resolve_all(&nodes, known)?.iter().map(|n| n.0).collect(),
-                from_unix_ms: millis(from),
-                until_unix_ms: millis(from + lasts.0),
-                reason,
-                team: String::new(),
-            };
+        MaintenanceCommand::Add { window, reason } => {
+            let request = Maintenance { reason, ..window.request(known)? };
             vec![scheduler.maintain(request).await.map_err(|s| sentence(&s))?.into_inner()]
         }
         MaintenanceCommand::Rm { window } => {
@@ -260,6 +290,10 @@ async fn maintenance(
             reply.map_err(|s| sentence(&s))?.into_inner().windows
         }
     };
+    print_windows(&windows, json)
+}
+
+fn print_windows(windows: &[Maintenance], json: bool) -> Result<()> {
     let names = |w: &Maintenance| w.node_ids.iter().map(|n| NodeId(*n).to_string()).collect::<Vec<_>>();
     if json {
         let windows: Vec<_> = windows
@@ -267,7 +301,7 @@ async fn maintenance(
             .map(|w| {
                 serde_json::json!({
                     "window": w.id, "nodes": names(w), "from_unix_ms": w.from_unix_ms,
-                    "until_unix_ms": w.until_unix_ms, "reason": w.reason,
+                    "until_unix_ms": w.until_unix_ms, "reason": w.reason, "team": w.team,
                 })
             })
             .collect();
@@ -280,7 +314,7 @@ async fn maintenance(
     }
     let now = unix_ms();
     let mut shown = table(&["window", "nodes", "starts", "duration", "reason"]);
-    for w in &windows {
+    for w in windows {
         let begins = match w.from_unix_ms.checked_sub(now).filter(|ms| *ms > 0) {
             Some(ms) => format!("in {}", duration(Duration::from_millis(ms))),
             None => "active".into(),

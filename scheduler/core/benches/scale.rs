@@ -41,7 +41,7 @@ fn policy(quantum_ms: u64) -> Policy {
     policy.quotas.push(Quota { group: "b".into(), priority: Some(30), nodes: Some(64), ..Quota::default() });
     for team in 0..USERS / 10 {
         let users = (0..10).map(|u| (format!("user{}", team * 10 + u), 1 + u % 3)).collect();
-        policy.teams.insert(format!("team{team}"), Team { shares: 1 + team % 4, users });
+        policy.teams.insert(format!("team{team}"), Team { shares: 1 + team % 4, users, ..Team::default() });
     }
     policy
 }

@@ -4,15 +4,15 @@
 //! its user, group and day in the same transaction, so that nothing is counted twice or lost.
 
 use crate::amount::Usage;
-use crate::days::Days;
-use crate::event::AccountRecord;
-use crate::job::Job;
+use crate::event::{AccountPart, AccountRecord};
+use crate::job::{Job, Seat};
 use crate::state::{AccountKey, Core};
 use crate::time::Now;
 use firefly_types::JobId;
+use std::collections::BTreeMap;
 
 /// One line of the accounts.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Charge<'a> {
     /// Day since 1970, in UTC.
     pub day: u32,
@@ -21,64 +21,118 @@ pub struct Charge<'a> {
     pub group: &'a str,
     /// Which job, if it is still kept.
     pub job: Option<JobId>,
+    /// The team, or else the account that the job named.
+    pub account: &'a str,
+    /// The GPU model. Empty: none, or unknown.
+    pub gpu_type: &'a str,
     /// How much.
     pub used: Usage,
+    /// The sum of `used` over the lines that differ only in `account` and `gpu_type`.
+    pub total: Usage,
+}
+
+/// Users choose account names freely, so a user's day keeps at most this many parts beside those of teams.
+pub const MAX_ACCOUNT_PARTS: usize = 64;
+
+impl<'a> Charge<'a> {
+    /// The lines for the `parts` of this one, each with its account and GPU type, and a line for the rest.
+    fn split(self, parts: impl Iterator<Item = (&'a str, &'a str, Usage)>) -> Vec<Self> {
+        let part = |(account, gpu_type, used)| Self { account, gpu_type, used, ..self };
+        let mut lines = Vec::from_iter(parts.map(part));
+        let rest = lines.iter().fold(self.total, |rest, line| rest.without(&line.used));
+        lines.extend((rest != Usage::default()).then_some(Self { used: rest, ..self }));
+        lines
+    }
 }
 
 impl Job {
-    /// What it has held on each day, up to now.
-    pub fn held_by(&self, now_unix_ms: u64) -> Days {
+    /// The account that pays for it: its team, or else the one that it names.
+    pub fn account(&self) -> &str {
+        if self.team.is_empty() { self.spec.account_label() } else { &self.team }
+    }
+
+    /// The seats that it holds, each with its GPU model.
+    pub(crate) fn open_seats(&self) -> impl Iterator<Item = (&Seat, &str)> {
+        self.attempt().into_iter().flat_map(|attempt| {
+            let seats = attempt.seats.iter().enumerate().filter(|(_, seat)| seat.returned_unix_ms == 0);
+            seats.map(|(index, seat)| (seat, attempt.gpu_type(index)))
+        })
+    }
+
+    /// What it has held on each day and GPU type, up to now.
+    pub fn charges(&self, now_unix_ms: u64) -> impl Iterator<Item = Charge<'_>> {
         let mut days = self.days.clone();
-        if let Some(attempt) = self.attempt() {
-            for seat in attempt.seats_held() {
-                let used = |ms| seat.usage(&self.spec, ms);
-                days.charge(attempt.started_unix_ms, now_unix_ms, used);
-            }
+        let mut by_type =
+            BTreeMap::from_iter(self.days_by_gpu_type.iter().map(|(model, days)| (&**model, days.clone())));
+        let started = self.attempt().map_or(0, |attempt| attempt.started_unix_ms);
+        for (seat, model) in self.open_seats() {
+            let used = |ms| seat.usage(&self.spec, ms);
+            days.charge(started, now_unix_ms, used);
+            by_type.entry(model).or_default().charge(started, now_unix_ms, used);
         }
-        days
+        by_type.remove("");
+        let (user, group, account) = (&*self.spec.user, &*self.spec.group, self.account());
+        days.0.into_iter().flat_map(move |(day, used)| {
+            let parts =
+                by_type.iter().filter_map(|(model, days)| Some((account, *model, *days.0.get(&day)?)));
+            Charge { day, user, group, job: Some(self.id), account, gpu_type: "", used, total: used }
+                .split(parts)
+        })
     }
 }
 
 impl Core {
     /// All that was ever used, what is held now included.
     pub fn charges(&self, now: Now) -> impl Iterator<Item = Charge<'_>> {
-        let gone = self.accounts.iter().map(|(key, used)| Charge {
-            day: key.day,
-            user: &key.user,
-            group: &key.group,
-            job: None,
-            used: *used,
+        self.charges_of(None, now)
+    }
+
+    /// The same for one account, or for all.
+    pub fn charges_of<'a>(&'a self, account: Option<&'a str>, now: Now) -> impl Iterator<Item = Charge<'a>> {
+        let is_wanted = move |name: &str| account.is_none_or(|wanted| wanted == name);
+        let gone = self.accounts.values().flat_map(|AccountRecord { day, user, group, used, parts }| {
+            let (day, used) = (*day, *used);
+            let parts = parts.iter().map(|part| (&*part.account, &*part.gpu_type, part.used));
+            Charge { day, user, group, job: None, account: "", gpu_type: "", used, total: used }.split(parts)
         });
-        let kept = self.jobs.values().flat_map(move |job| {
-            let days = job.held_by(now.unix_ms).0.into_iter();
-            days.map(|(day, used)| Charge {
-                day,
-                user: &job.spec.user,
-                group: &job.spec.group,
-                job: Some(job.id),
-                used,
-            })
-        });
-        gone.chain(kept)
+        let kept = self.jobs.values().filter(move |job| is_wanted(job.account()));
+        gone.filter(move |charge| is_wanted(charge.account))
+            .chain(kept.flat_map(move |job| job.charges(now.unix_ms)))
     }
 
     /// A job is no longer kept: what it used moves to the accounts. Returns those that changed.
     pub(crate) fn close_account(&mut self, job: Job) -> Vec<AccountRecord> {
-        let mut changed = Vec::new();
-        for (day, more) in job.days.iter() {
-            let key = AccountKey { day, user: job.spec.user.clone(), group: job.spec.group.clone() };
-            let used = self.accounts.entry(key).or_default();
-            used.add(&more);
-            let (user, group) = (job.spec.user.clone(), job.spec.group.clone());
-            changed.push(AccountRecord { day, user, group, used: *used });
+        let mut changed = BTreeMap::new();
+        for Charge { day, user, group, account, gpu_type, used, .. } in job.charges(0) {
+            let (user, group) = (user.to_owned(), group.to_owned());
+            let key = AccountKey { day, user: user.clone(), group: group.clone() };
+            let empty = AccountRecord { day, user, group, used: Usage::default(), parts: Vec::new() };
+            let record = self.accounts.entry(key).or_insert(empty);
+            record.used.add(&used);
+            let find = |account: &str| {
+                record.parts.iter().position(|part| part.account == account && part.gpu_type == gpu_type)
+            };
+            let has_room = record.parts.len() < MAX_ACCOUNT_PARTS || !job.team.is_empty();
+            let account = if has_room || find(account).is_some() { account } else { "" };
+            match find(account) {
+                Some(index) => record.parts[index].used.add(&used),
+                None if account.is_empty() && gpu_type.is_empty() => {}
+                None => record.parts.push(AccountPart {
+                    account: account.into(),
+                    gpu_type: gpu_type.into(),
+                    used,
+                }),
+            }
+            changed.insert(day, record.clone());
         }
-        changed
+        changed.into_values().collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::days::Days;
     use crate::policy::Policy;
     use crate::time::DAY_MS;
     use crate::unit_tests::{Bench, exit, spec};

@@ -140,6 +140,16 @@ impl Usage {
         }
     }
 
+    /// What remains without a part.
+    pub(crate) fn without(self, part: &Usage) -> Self {
+        Self {
+            node_ms: self.node_ms.saturating_sub(part.node_ms),
+            gpu_ms: self.gpu_ms.saturating_sub(part.gpu_ms),
+            core_ms: self.core_ms.saturating_sub(part.core_ms),
+            slot_ms: self.slot_ms.saturating_sub(part.slot_ms),
+        }
+    }
+
     /// Adds.
     pub fn add(&mut self, other: &Usage) {
         self.node_ms += other.node_ms;

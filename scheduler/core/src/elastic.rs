@@ -235,7 +235,7 @@ impl Core {
 
     /// How many of `nodes`, counted from the first, fit in the quota of the job's owner.
     pub(crate) fn within_quota<'a>(&self, job: &Job, nodes: impl Iterator<Item = &'a NodeId>) -> usize {
-        let (owner, has) = (Owner::of(job), job.entitled_held());
+        let (owner, has) = (Owner::of(job), job.entitled_held(&self.policy));
         let mut held = Held::default();
         let allowed = nodes.take_while(|node| {
             held = held.plus(self.held_on(job, std::iter::once(*node)));

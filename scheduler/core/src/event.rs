@@ -250,6 +250,17 @@ pub struct AccountRecord {
     pub group: String,
     /// How much.
     pub used: Usage,
+    /// The parts of `used` whose account or GPU type is known. Release 0.5.0 drops them and keeps the total.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub parts: Vec<AccountPart>,
+}
+
+/// The usage of one account on one GPU type.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AccountPart {
+    pub account: String,
+    pub gpu_type: String,
+    pub used: Usage,
 }
 
 /// What a node shall do. Every order can be repeated without harm.

@@ -283,6 +283,9 @@ impl Core {
         if let Some(unknown) = window.nodes.iter().find(|n| !self.nodes.contains_key(n)) {
             return out.refuse(Refusal::NoNode(*unknown));
         }
+        if let Some(Err(refusal)) = (!window.team.is_empty()).then(|| self.check_new_reservation(&window)) {
+            return out.refuse(refusal);
+        }
         let id = window.id;
         if let Some(old) = self.windows.insert(id, window.clone()) {
             self.close_window(&old);
@@ -318,10 +321,17 @@ impl Core {
             self.timers.set(at, Timer::Maintenance(id));
         }
         self.forget_tries();
+        if !window.team.is_empty() {
+            // The nodes stay in service, so nothing else makes the waiting jobs plan again.
+            self.drop_reservations(|_| true);
+            Vec::from_iter(self.claims.keys().copied()).into_iter().for_each(|job| self.drop_claim(job));
+        }
         if now.unix_ms >= window.until_unix_ms {
             self.windows.remove(&id);
             self.close_window(&window);
             out.records.push(Record::RemoveMaintenance(id));
+        } else if now.unix_ms >= window.from_unix_ms && !window.team.is_empty() {
+            self.begin_reservation(&window, now, out);
         } else if now.unix_ms >= window.from_unix_ms {
             reached!(self, "maintenance windows");
             for node in &window.nodes {
@@ -346,21 +356,35 @@ impl Core {
     /// Nodes on which the job could run into a maintenance window that it cannot give way to.
     pub(crate) fn closing_nodes(&self, job: &Job, now: Now) -> BTreeSet<NodeId> {
         let mut closing = BTreeSet::new();
-        for window in self.windows.values() {
+        for window in self.windows.values().filter(|window| !window.admits(job)) {
+            let is_reserved = !window.team.is_empty() && now.unix_ms >= window.from_unix_ms;
             let near = now.unix_ms.saturating_add(self.policy.maintenance_lead_ms) >= window.from_unix_ms;
             let left = job.unused_limit_ms();
             let in_time =
                 job.spec.time_limit_ms > 0 && now.unix_ms.saturating_add(left) <= window.from_unix_ms;
-            if near && !in_time && !job.spec.suspendable {
+            if (is_reserved && !planted!(self, ReservedNodesShared))
+                || (near && !in_time && !job.spec.suspendable)
+            {
                 closing.extend(&window.nodes);
             }
         }
         closing
     }
 
-    /// Nodes that a job must not get: maintenance comes, it has named others, or they cannot run its image.
+    /// Nodes that a job must not get within its team's quotas.
     pub(crate) fn barred_nodes(&self, job: &Job, now: Now) -> BTreeSet<NodeId> {
+        let mut barred = self.closed_nodes(job, now);
+        barred.append(&mut self.over_quota_nodes(job));
+        barred
+    }
+
+    /// Nodes that a job must not get: a window closes them, it has named others, or they cannot run its image.
+    pub(crate) fn closed_nodes(&self, job: &Job, now: Now) -> BTreeSet<NodeId> {
         let mut barred = self.closing_nodes(job, now);
+        if !job.spec.reservation.is_empty() {
+            let outside = self.nodes_not_reserved_for(&job.spec.reservation, now);
+            barred.extend(outside.unwrap_or_else(|| self.nodes.keys().copied().collect()));
+        }
         if job.spec.names_nodes() || job.spec.container.is_some() || job.spec.needs_current_agent() {
             barred.extend(self.nodes.values().filter(|n| !job.spec.wants(n)).map(|n| n.record.id));
         }

@@ -6,7 +6,7 @@ use crate::job::Job;
 use crate::pack;
 use crate::pass_state::Reservation;
 use crate::policy::{Backfill, Packing};
-use crate::quota::{Held, Owner, held_by_seat, least_held};
+use crate::quota::{GpusByType, Held, Owner, held_by_seat};
 use crate::state::{Core, planted};
 use crate::time::Now;
 use firefly_types::{JobId, NodeId};
@@ -48,9 +48,22 @@ impl Core {
         self.reservations.iter().filter_map(found)
     }
 
+    /// The GPUs that a team holds, and those promised to its heads other than this job and its roles.
+    pub(crate) fn held_by_team(&self, id: JobId, team: &str) -> GpusByType {
+        let promises = self.promises(id).filter(|r| self.main_role(r.job) != self.main_role(id));
+        let all = self.ledger.iter().chain(promises.map(|r| (&r.owner, &r.held)));
+        let held = all.filter(|(owner, _)| owner.team == team).map(|(_, held)| held.by_type);
+        held.fold(GpusByType::default(), GpusByType::plus)
+    }
+
     /// Whether the job may hold so much, besides what its owner's other jobs hold and what is
     /// promised to those of them that are heads: a head must not lose its turn to its owner.
     pub(crate) fn quota_allows(&self, id: JobId, owner: &Owner, more: Held) -> bool {
+        if let Some(team) = self.policy.gpu_quotas(&owner.team).filter(|_| !planted!(self, GpuQuotaIgnored))
+            && !self.held_by_team(id, &owner.team).admits(more.by_type, team)
+        {
+            return false;
+        }
         let Some(quota) = self.limits.of(owner) else { return true };
         let promised = self.promises(id).filter(|r| r.owner == *owner);
         let held = promised.fold(self.ledger.held(owner), |sum, r| sum.plus(r.held));
@@ -64,10 +77,10 @@ impl Core {
 
     pub(crate) fn held_on<'a>(&self, job: &Job, nodes: impl Iterator<Item = &'a NodeId>) -> Held {
         let whole = job.spec.whole();
-        let amounts = nodes
-            .filter_map(|n| self.nodes.get(n))
-            .map(|n| if whole { n.record.info.amount() } else { job.spec.request() });
-        amounts.fold(Held::default(), |sum, a| sum.plus(held_by_seat(&a, &job.spec)))
+        nodes.filter_map(|n| self.nodes.get(n)).fold(Held::default(), |sum, n| {
+            let amount = if whole { n.record.info.amount() } else { job.spec.request() };
+            sum.plus(held_by_seat(&amount, &n.record.info.gpu_type, job, &self.policy))
+        })
     }
 
     /// Whether jobs that fill may go beyond their owners' quotas.
@@ -85,9 +98,11 @@ impl Core {
                 return Err(Block::Array);
             }
         }
+        let least_held = |role: &Job| self.least_held_in(&role.team, &role.spec);
         let is_allowed = match spec.role {
-            Some(_) => self.quota_allows_roles(job, |role| least_held(&role.spec)),
-            None => self.lends(filling) || self.quota_allows(job.id, &Owner::of(job), least_held(spec)),
+            _ if self.lacks_budget(job) => false,
+            Some(_) => self.quota_allows_roles(job, least_held),
+            None => self.lends(filling) || self.quota_allows(job.id, &Owner::of(job), least_held(job)),
         };
         is_allowed.ok_or(Block::Quota)
     }
@@ -102,9 +117,26 @@ impl Core {
         now: Now,
     ) -> Result<Vec<NodeId>, Block> {
         self.own_limits(job, filling)?;
-        let spans = self.spans(job, now);
+        let barred =
+            if self.lends(filling) { self.closed_nodes(job, now) } else { self.barred_nodes(job, now) };
+        let spans = self.spans_without(job, barred, now);
+        if spans.is_empty() && self.is_short_of_gpu_quota(job, now) {
+            return Err(Block::Quota);
+        }
         if spans.first().ok_or(Block::TooLarge)?.1 == Span::Crossing && self.crossing_full(job.id) {
             return Err(Block::CrossZone);
+        }
+        // A team fills its reserved nodes first, because nobody else can use them.
+        if let Some(outside) = self.nodes_not_reserved_for(&job.team, now).filter(|_| !job.spec.is_elastic())
+        {
+            let barred = &outside | &self.barred_nodes(job, now);
+            let mut inside =
+                self.spans_without(job, barred, now).into_iter().filter(|(_, span)| *span == Span::OneZone);
+            if let Some(nodes) = inside
+                .find_map(|(avoid, span)| self.choose_in_quota(job, Kept::Open, &avoid, span, filling).ok())
+            {
+                return Ok(nodes);
+            }
         }
         // Open nodes first; those that somebody waits for only if need be.
         let mut block = Block::NoRoom;
@@ -266,7 +298,18 @@ impl Core {
 
     /// The equally good results of [`Core::span`], one for each GPU model that the job can get. Empty: it is too large.
     pub(crate) fn spans(&self, job: &Job, now: Now) -> Vec<(BTreeSet<NodeId>, Span)> {
-        let (barred, models) = (self.barred_nodes(job, now), self.gpu_choices(&job.spec));
+        self.spans_without(job, self.barred_nodes(job, now), now)
+    }
+
+    /// Whether only its team's GPU quotas leave the job too few nodes.
+    pub(crate) fn is_short_of_gpu_quota(&self, job: &Job, now: Now) -> bool {
+        self.policy.gpu_quotas(&job.team).is_some()
+            && self.spans(job, now).is_empty()
+            && !self.spans_without(job, self.closed_nodes(job, now), now).is_empty()
+    }
+
+    fn spans_without(&self, job: &Job, barred: BTreeSet<NodeId>, now: Now) -> Vec<(BTreeSet<NodeId>, Span)> {
+        let models = self.gpu_choices(&job.spec);
         if models.is_empty() {
             return Vec::from_iter(self.span(job, barred, now));
         }

@@ -64,6 +64,7 @@ impl Core {
         let jobs = self.queue.jobs().chain(self.waiting.iter().chain(&self.active).copied()).chain(awaited);
         let is_needed = |timer: &Timer| match timer {
             Timer::Silence(node) => self.nodes.get(node).is_some_and(|node| !node.connected),
+            Timer::Budgets => false,
             _ => true,
         };
         let core = Core {
@@ -104,6 +105,9 @@ impl Core {
             baselines: self.baselines.clone(),
             spans: self.spans.clone(),
             windows: self.windows.clone(),
+            over_budget: self.over_budget.clone(),
+            // The copy lacks the past usage, so it never checks the budgets.
+            next_budget_check: Some(Nanos(0)),
             validations: self.validations.clone(),
             multi_group: self.multi_group.clone(),
             auto_cordons: self.auto_cordons.clone(),

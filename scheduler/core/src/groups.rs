@@ -35,6 +35,13 @@ impl Core {
         }
     }
 
+    /// The advice for a job that names no group, on a site where every node has one.
+    pub(crate) fn missing_group(&self, spec: &JobSpec) -> Option<String> {
+        let is_missing = spec.group.is_empty() && self.census.nodes("") == 0 && !self.nodes.is_empty();
+        let groups = is_missing.then(|| Vec::from_iter(self.census.groups()).join(", "))?;
+        Some(format!("the job names no group, but every node has one: choose from {groups} with --group"))
+    }
+
     /// Whether a queued job belongs in [`Core::multi_group`].
     pub(crate) fn has_several_groups(&self, job: &Job) -> bool {
         match job.spec.role {

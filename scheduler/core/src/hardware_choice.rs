@@ -36,7 +36,7 @@ impl Core {
     }
 
     /// The nodes of a job's group that are large enough for it, whether or not they are in service.
-    fn large_nodes<'a>(&'a self, spec: &'a JobSpec) -> impl Iterator<Item = &'a Node> {
+    pub(crate) fn large_nodes<'a>(&'a self, spec: &'a JobSpec) -> impl Iterator<Item = &'a Node> {
         self.nodes.values().filter(|node| {
             node.record.info.group == spec.group && spec.request().fits(&node.record.info.amount())
         })

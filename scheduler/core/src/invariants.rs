@@ -29,7 +29,7 @@ impl Core {
                     holds = true;
                 }
             }
-            ledger.charge(Owner::of(job), job.entitled_held());
+            ledger.charge(Owner::of(job), job.entitled_held(&self.policy));
             if let Some((first, _)) = job.array.filter(|_| holds) {
                 *arrays.entry(first).or_default() += 1;
             }

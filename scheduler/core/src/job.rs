@@ -87,6 +87,12 @@ pub struct Job {
     pub array: Option<(JobId, u32)>,
     /// What it has held, over all attempts, up to the last seat given back.
     pub days: Days,
+    /// The part of `days` that was on nodes with a known GPU model, by model.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub days_by_gpu_type: BTreeMap<String, Days>,
+    /// The team of its user. Empty: the user has none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub team: String,
     /// Milliseconds that user code has run, over all ended attempts.
     pub ran_ms: u64,
     /// Node-milliseconds that an elastic job has had in these beyond its smallest number of nodes.
@@ -203,6 +209,8 @@ impl Job {
             waits_for: Vec::new(),
             array: None,
             days: Days::default(),
+            days_by_gpu_type: BTreeMap::new(),
+            team: String::new(),
             ran_ms: 0,
             extra_node_ms: 0,
             waiting_unix_ms: 0,
@@ -329,6 +337,9 @@ pub struct Attempt {
     pub master_port: u16,
     /// By node of the gang, in the order of ranks.
     pub seats: Vec<Seat>,
+    /// The GPU model of each seat, or only one if all have the same. Only the newest attempt keeps them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) gpu_types: Vec<String>,
     /// Why it must give way on demand, if so.
     pub opportunistic: Option<Opportunistic>,
     /// Whether it was overdue when placed: it is not displaced for being in the way of another.
@@ -430,6 +441,11 @@ pub(crate) struct Tally {
 }
 
 impl Attempt {
+    /// The GPU model of a seat when it was taken. Empty: it has no GPUs, or an earlier release has placed it.
+    pub fn gpu_type(&self, seat: usize) -> &str {
+        self.gpu_types.get(seat).or(self.gpu_types.first()).map_or("", String::as_str)
+    }
+
     /// The steps of a batch script that has exited. It runs in the first rank.
     pub fn steps(&self) -> &[crate::StepRecord] {
         match self.ranks.first().map(|slot| &slot.state) {

@@ -200,6 +200,7 @@ mod replay;
 mod report;
 mod requests;
 mod reserve;
+mod reserved_nodes;
 mod restart;
 mod retention;
 mod role;
@@ -215,6 +216,7 @@ mod start;
 mod state;
 mod step;
 mod suspend;
+mod teams;
 mod text;
 mod time;
 mod time_slices;
@@ -248,16 +250,19 @@ mod scale_tests;
 #[cfg(test)]
 mod sim_tests;
 #[cfg(test)]
+mod team_tests;
+#[cfg(test)]
 mod unit_tests;
 #[cfg(test)]
 mod why_tests;
 
-pub use accounts::Charge;
+pub use accounts::{Charge, MAX_ACCOUNT_PARTS};
 pub use amount::{Amount, Usage, WHOLE_GPU};
 pub use array::Numbers;
 pub use days::Days;
 pub use event::{
-    AccountRecord, Answer, Decision, Event, Fault, Maintenance, Order, RankReport, Record, Reported,
+    AccountPart, AccountRecord, Answer, Decision, Event, Fault, Maintenance, Order, RankReport, Record,
+    Reported,
 };
 pub use fault_actions::{
     HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction, NODE_LOSS_ACTIONS, NodeLossAction,
@@ -272,7 +277,7 @@ pub use job::{
 pub use job_update::JobUpdate;
 pub use node::{Node, NodeInfo, NodeRecord, NodeState, Place};
 pub use overview::{Pool, Share};
-pub use policy::{Backfill, Demotion, GroupPolicy, Packing, Policy, Quota, Team};
+pub use policy::{Backfill, Demotion, GroupPolicy, Packing, Policy, Price, Quota, Team};
 pub use rank_key::RankKey;
 pub use refusal::Refusal;
 pub use replay::{Difference, Entry, LOG_VERSION, Outcome, Replay, Start};
@@ -287,6 +292,7 @@ pub use spec::{
 };
 pub use state::Core;
 pub use step::StepRecord;
+pub use teams::Budget;
 pub use text::counted;
 pub use time::{DAY_MS, HOUR_MS, Now};
 pub use why::{Binding, Change, Explanation};

@@ -34,8 +34,8 @@ impl Core {
         match event {
             Event::Submit { spec, key } => self.submit(spec, key, now, out),
             Event::Stop { job, reason } => self.stop(job, reason, now, out),
-            Event::Suspend { job, reason } => self.suspend_for_person(self.main_role(job), reason, now, out),
-            Event::Hold { job, reason } => self.hold(self.main_role(job), reason, now, out),
+            Event::Suspend { job, reason } => self.suspend_for_person(job, reason, now, out),
+            Event::Hold { job, reason } => self.hold(job, reason, now, out),
             Event::Resume { job } => self.resume(self.main_role(job), now, out),
             Event::Requeue { job, reason, hold } => self.requeue(job, reason, hold, now, out),
             Event::Update { job, update } => self.update(job, *update, &mut None, now, out),
@@ -171,6 +171,7 @@ impl Core {
                         self.wake(&group, false);
                     }
                 }
+                Timer::Budgets => self.check_budgets(at, now, out),
                 Timer::Maintenance(id) => self.window_timer(id, now, out),
             }
         }

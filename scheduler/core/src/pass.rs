@@ -26,7 +26,7 @@ use crate::job::{Opportunistic, Stage};
 use crate::order;
 use crate::policy::Backfill;
 use crate::queue::{ClassId, Entry, RuledOut, Scope, Shape, ShapeId};
-use crate::quota::{Held, Owner, held_by_seat};
+use crate::quota::Owner;
 use crate::role_placement::Placement;
 use crate::state::{Core, Out, planted, reached};
 use crate::time::Now;
@@ -436,14 +436,10 @@ impl Core {
             if idle < self.policy.standbys(group) as usize {
                 continue;
             }
-            let Some(attempt) =
-                job.attempt().filter(|a| matches!(a.stage, Stage::Preparing | Stage::Running))
-            else {
+            if !job.attempt().is_some_and(|a| matches!(a.stage, Stage::Preparing | Stage::Running)) {
                 continue;
-            };
-            let held = attempt
-                .seats_held()
-                .fold(Held::default(), |sum, s| sum.plus(held_by_seat(&s.amount, &job.spec)));
+            }
+            let held = job.held(&self.policy);
             let owner = Owner::of(job);
             if !self.quota_allows(id, &owner, held) {
                 continue;

@@ -1,6 +1,7 @@
 //! The site's policy: which rules, in which order, and every knob with unit, default and reason.
 
 use crate::fault_actions::{HangAction, IdleGpuAction, NodeLossAction};
+use crate::hardware::is_model;
 use crate::rules::{Displace, OrderBy, Preset};
 use crate::text::counted;
 use crate::time::{DAY_MS, HOUR_MS};
@@ -91,8 +92,14 @@ pub struct Policy {
     /// Node groups (partitions) by name. A group that is not listed consists of the nodes that join
     /// it.
     pub groups: BTreeMap<String, GroupPolicy>,
-    /// Teams and their fair-share weights. A user without a team counts as a team with one share.
+    /// Teams (accounts), with their members and limits. A user without a team counts as a team with one share.
     pub teams: BTreeMap<String, Team>,
+    /// Maximum time limit, which jobs without a limit get. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_time_limit_ms: Option<u64>,
+    /// Price of a GPU hour by GPU type. `*`: all other types.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub gpu_prices: BTreeMap<String, Price>,
     /// Half-life of past usage in fair share. Default: 1 h, so a burst in the morning no longer
     /// counts in the afternoon.
     pub half_life_ms: u64,
@@ -267,11 +274,41 @@ pub struct Team {
     pub shares: u32,
     /// The team's users, each with a share relative to the other members.
     pub users: BTreeMap<String, u32>,
+    /// Maximum number of GPUs in use at once, by GPU type. `*`: all types together.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub gpus: BTreeMap<String, u32>,
+    /// Replaces the policy's `max_time_limit_ms`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_time_limit_ms: Option<u64>,
+    /// GPU hours that the team may use. Default: unlimited.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub budget_gpu_hours: Option<u64>,
+    /// Number of most recent days that count towards the budget. Default: all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub budget_days: Option<u32>,
 }
+
+/// The maximum number of entries in a team's `gpus`.
+pub(crate) const MAX_GPU_QUOTAS: usize = 8;
+
+/// A price, in any currency.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Price(pub f64);
+
+// `Policy::validate` refuses NaN.
+impl Eq for Price {}
 
 impl Default for Team {
     fn default() -> Self {
-        Self { shares: 1, users: BTreeMap::new() }
+        Self {
+            shares: 1,
+            users: BTreeMap::new(),
+            gpus: BTreeMap::new(),
+            max_time_limit_ms: None,
+            budget_gpu_hours: None,
+            budget_days: None,
+        }
     }
 }
 
@@ -332,6 +369,8 @@ impl Default for Policy {
             borrow: true,
             groups: BTreeMap::new(),
             teams: BTreeMap::new(),
+            max_time_limit_ms: None,
+            gpu_prices: BTreeMap::new(),
             half_life_ms: HOUR_MS,
             overdue_after_ms: 24 * HOUR_MS,
             quantum_ms: HOUR_MS / 6,
@@ -394,6 +433,20 @@ impl Policy {
                     "team {name:?} has a share of 0: remove the entry, or set it to at least 1"
                 ));
             }
+            if name.is_empty() || team.gpus.len() > MAX_GPU_QUOTAS {
+                return Err(format!("team {name:?} needs a name and at most {MAX_GPU_QUOTAS} GPU quotas"));
+            }
+            if team.max_time_limit_ms == Some(0) || team.budget_days == Some(0) {
+                return Err(format!(
+                    "team {name:?} has 0 for `max_time_limit_ms` or `budget_days`: omit the key"
+                ));
+            }
+        }
+        if self.max_time_limit_ms == Some(0) {
+            return Err("`max_time_limit_ms` cannot be 0: omit it to allow any time limit".into());
+        }
+        if self.gpu_prices.values().any(|price| !(price.0.is_finite() && price.0 >= 0.0)) {
+            return Err("`gpu_prices` must be numbers of at least 0".into());
         }
         for rule in &self.demotions {
             if rule.to >= rule.from {
@@ -410,6 +463,17 @@ impl Policy {
             }
         }
         Ok(())
+    }
+
+    /// The price of an hour of a GPU model. The longest name that matches applies.
+    pub fn gpu_price(&self, model: &str) -> Option<f64> {
+        let prices = self.gpu_prices.iter().filter(|(name, _)| *name == "*" || is_model(name, model));
+        prices.max_by_key(|(name, _)| name.len()).map(|(_, price)| price.0)
+    }
+
+    /// A team, if it has GPU quotas.
+    pub(crate) fn gpu_quotas(&self, team: &str) -> Option<&Team> {
+        self.teams.get(team).filter(|team| !team.gpus.is_empty())
     }
 
     /// Delay before the restart that follows `unstable` unstable attempts in a row.

@@ -1,12 +1,12 @@
 //! What people ask: submit, stop, hold, resume, reorder, configure.
 
 use crate::amount::Amount;
-use crate::event::{AccountRecord, Answer, Record};
+use crate::event::{Answer, Record};
 use crate::job::{EndCause, Job, JobState, Stage};
 use crate::order;
 use crate::policy::{Backfill, Policy};
 use crate::queue::{Applicant, Queue};
-use crate::quota::{Held, Limits, Owner, least_held};
+use crate::quota::{Held, Limits, Owner};
 use crate::refusal::Refusal;
 use crate::rules::OrderBy;
 use crate::run_times::Slices;
@@ -51,6 +51,7 @@ impl Core {
         let partners = self.corresponding_jobs(&spec.after);
         let spec = SharedSpec::from(spec);
         self.finished.recheck(&spec.user);
+        let team = self.policy.team_of(&spec.user).to_owned();
         let side_roles = specs.map(|spec| (SharedSpec::from(spec), None));
         for (spec, number) in array.into_iter().map(|number| (spec.clone(), number)).chain(side_roles) {
             let id = JobId(self.next_job);
@@ -61,6 +62,7 @@ impl Core {
             }
             let job = Box::new(Job {
                 key,
+                team: team.clone(),
                 waits_for: partners.resolve(&spec.after, number),
                 array: number.map(|number| (first, number)),
                 ..Job::new(id, spec.clone(), now)
@@ -93,13 +95,23 @@ impl Core {
             return Err(Refusal::Invalid(what.into()));
         }
         if spec.roles.is_empty() {
-            return Ok(vec![self.resolve_groups(spec, now)?]);
+            let mut spec = self.resolve_groups(spec, now)?;
+            return self.apply_team_rules(&mut spec).map(|()| vec![spec]);
         }
-        let roles = spec.split_roles();
+        let mut roles = spec.split_roles();
+        for role in &mut roles {
+            role.reservation.clone_from(&spec.reservation);
+            self.apply_team_rules(role)?;
+        }
+        let least_held = |role| self.least_held_in(self.policy.team_of(&spec.user), role);
+        let by_type = roles.iter().map(least_held).fold(Held::default(), Held::plus).by_type;
         for role in &roles {
             let of_group = roles.iter().filter(|other| other.group == role.group);
             self.possible(role, now)?;
-            self.check_quota(role, of_group.fold(Held::default(), |sum, other| sum.plus(least_held(other))))?;
+            self.check_quota(
+                role,
+                Held { by_type, ..of_group.map(least_held).fold(Held::default(), Held::plus) },
+            )?;
         }
         self.check_roles_fit(&roles, now).map(|()| roles)
     }
@@ -129,6 +141,9 @@ impl Core {
         let nodes = said.max(there);
         let all_there = said > 0 && there >= said;
         let grows = !all_there && self.is_growing(now);
+        if let Some(what) = self.missing_group(spec).filter(|_| said == 0 && !grows) {
+            return Err(Refusal::NoSuchNode(what));
+        }
         if nodes > 0 && spec.nodes as usize > nodes && (said > 0 || !grows) {
             return Err(Refusal::TooLarge { wanted: spec.nodes, group: spec.group.clone(), nodes });
         }
@@ -153,23 +168,26 @@ impl Core {
                 return Err(Refusal::Invalid(what));
             }
         }
-        self.check_quota(spec, least_held(spec))
+        self.check_reservation(spec)?;
+        self.check_quota(spec, self.least_held_in(self.policy.team_of(&spec.user), spec))
     }
 
     /// Refuses a job that needs more than its owner may ever hold.
     fn check_quota(&self, spec: &JobSpec, least: Held) -> Result<(), Refusal> {
-        let owner = Owner { user: spec.user.clone(), group: spec.group.clone(), priority: spec.priority };
+        let (user, group) = (spec.user.clone(), spec.group.clone());
+        let owner = Owner { user, group, priority: spec.priority, team: String::new() };
         let lends = self.policy.borrow && self.policy.backfill == Backfill::Opportunistic;
-        if !(lends && spec.suspendable && spec.role.is_none())
-            && let Some(quota) = self.limits.of(&owner).filter(|q| !q.allows(least))
-        {
+        if lends && spec.suspendable && spec.role.is_none() {
+            return Ok(());
+        }
+        if let Some(quota) = self.limits.of(&owner).filter(|q| !q.allows(least)) {
             return Err(Refusal::BeyondQuota {
                 wanted: format!("{} nodes, {} GPUs, {} cores", least.nodes, least.gpus, least.cores),
                 owner: format!("{:?} in group {:?} at priority {}", owner.user, owner.group, owner.priority),
                 most: quota.to_string(),
             });
         }
-        Ok(())
+        self.check_gpu_quota(spec, least.by_type)
     }
 
     /// Refuses a job with an image if too few nodes of its group can run containers.
@@ -291,6 +309,13 @@ impl Core {
     }
 
     pub(crate) fn hold(&mut self, id: JobId, reason: String, now: Now, out: &mut Out) {
+        // A request for all jobs names the main role first, and then the others.
+        let main = self.main_role(id);
+        let is_held = self.jobs.get(&main).is_some_and(|main| main.hold.is_some());
+        if !is_held && let Err(refusal) = self.check_whole_job(id, "hold") {
+            return out.refuse(refusal);
+        }
+        let id = main;
         let Some(job) = self.jobs.get_mut(&id) else { return out.refuse(Refusal::NoJob(id)) };
         if job.state.is_final() {
             return out.refuse(Refusal::NotNow(format!("cannot hold {}: it has already ended", job.label())));
@@ -355,7 +380,7 @@ impl Core {
     /// Reorders a job without a request. What the job holds moves to its new account.
     pub(crate) fn change_order(&mut self, id: JobId, now: Now, out: &mut Out, change: impl FnOnce(&mut Job)) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        let held = job.entitled_held();
+        let held = job.entitled_held(&self.policy);
         let before = Owner::of(job);
         change(job);
         job.version += 1;
@@ -575,6 +600,7 @@ impl Core {
         for id in self.claims.keys().copied().collect::<Vec<_>>() {
             self.drop_claim(id);
         }
+        out.dirty_jobs.extend(self.assign_teams(now));
         self.forget_tries();
         self.recheck_retention();
         out.answer = Some(Answer::Site);
@@ -591,6 +617,7 @@ impl Core {
         let mut ids: Vec<JobId> = core.jobs.ids().collect();
         let mut out = Out::default();
         ids.iter().for_each(|id| core.take_back(*id, now));
+        core.assign_teams(now);
         ids.retain(|id| core.is_ready(*id, now, &mut out));
         core.line_up_all(&ids, now);
         let nodes: Vec<NodeId> = core.nodes.keys().copied().collect();
@@ -631,8 +658,8 @@ impl Core {
                 self.jobs.remove(&id);
             }
             Record::Account(account) => {
-                let AccountRecord { day, user, group, used } = account;
-                self.accounts.insert(AccountKey { day, user, group }, used);
+                let (user, group) = (account.user.clone(), account.group.clone());
+                self.accounts.insert(AccountKey { day: account.day, user, group }, account);
             }
             Record::Maintenance(window) => {
                 self.windows.insert(window.id, window);
@@ -682,8 +709,6 @@ impl Core {
             self.users.charge_past(user, milli_ms, age, now.mono);
         }
         let whole = job.spec.whole();
-        let held = job.entitled_held();
-        let owner = Owner::of(job);
         let waits_for = job.waits_for.clone();
         let array = job.array;
         if let Some(attempt) = job.attempts.last_mut() {
@@ -693,6 +718,10 @@ impl Core {
             attempt.progress_at = now.mono;
             if let Some(suspend) = &mut attempt.suspend {
                 suspend.since = now.mono;
+            }
+            // An earlier release has not recorded the GPU models.
+            if attempt.gpu_types.is_empty() && attempt.tally.seats > 0 {
+                attempt.gpu_types = crate::start::gpu_types(&attempt.seats, &self.nodes);
             }
             let (mut zones, mut any) = (BTreeSet::new(), false);
             for (index, seat) in attempt.seats.iter().enumerate() {
@@ -719,7 +748,6 @@ impl Core {
                 self.crossing.insert(id);
             }
         }
-        self.ledger.charge(owner, held);
         self.dependents.add(id, &waits_for);
         // Once for an array, because it visits every job of it.
         let next = self.jobs.get(&JobId(id.0 + 1));
@@ -739,6 +767,7 @@ fn is_alone(job: &Job, policy: &Policy, now: Now) -> bool {
     !job.avoid.is_empty()
         || job.spec.role.is_some()
         || job.spec.names_nodes()
+        || !job.spec.reservation.is_empty()
         || job.unstable >= policy.crash_loop
         || job.suspended_lately(now) >= policy.suspensions_per_hour as usize
 }

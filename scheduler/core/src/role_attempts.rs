@@ -31,7 +31,7 @@ impl Core {
         main.into_iter().flat_map(|job| job.role_ids().skip(1)).collect()
     }
 
-    /// Refuses a request that names one role and would interrupt the main one.
+    /// Refuses a request that names one role and would affect the main one.
     pub(crate) fn check_whole_job(&self, id: JobId, operation: &str) -> Result<(), Refusal> {
         let main = self.main_role(id);
         if main == id {
@@ -71,7 +71,7 @@ impl Core {
                 self.begin_end(
                     role,
                     EndCause::Stopped,
-                    "the attempt of the main role has ended".into(),
+                    "it was stopped, because the main role has ended".into(),
                     now,
                     out,
                 );

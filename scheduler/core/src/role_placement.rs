@@ -151,7 +151,9 @@ impl Core {
         self.queued_roles(job).all(|first| {
             let of_group = self.roles(job).filter(|role| role.spec.group == first.spec.group);
             let sum = of_group.fold(Held::default(), |sum, role| sum.plus(held(role)));
-            self.quota_allows(first.id, &Owner::of(first), sum)
+            // A team's quotas span all groups.
+            let by_type = self.roles(job).map(&held).fold(Held::default(), Held::plus).by_type;
+            self.quota_allows(first.id, &Owner::of(first), Held { by_type, ..sum })
         })
     }
 

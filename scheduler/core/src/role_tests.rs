@@ -65,6 +65,13 @@ fn only_a_gang_without_a_gpu_count_keeps_gpu_nodes_whole() {
 }
 
 #[test]
+fn a_job_is_told_that_the_free_part_of_a_node_is_reserved() {
+    let mut b = bench(1, Policy::default());
+    let [_, head, small] = [shared(1, 1), shared(1, 4), shared(1, 0)].map(|spec| b.submit_spec(spec));
+    assert!(b.explain(small).lines.concat().contains(&format!("reserved for {head}")));
+}
+
+#[test]
 fn a_shared_gang_counts_against_a_quota_of_nodes() {
     let mut b = bench(4, Policy { quotas: vec![quota("ann", 3)], ..Policy::default() });
     let jobs = [(); 2].map(|()| b.submit_spec(shared(2, 1)));
@@ -112,6 +119,7 @@ fn a_job_takes_the_first_of_its_groups_that_has_room() {
     b.run(jobs[1]);
     b.end(jobs[1], 0);
     assert_eq!((b.nodes_of(jobs[2]), b.core.job(jobs[2]).unwrap().spec.group.as_str()), (vec![1], "a"));
+    assert!(refusal(&mut b, firm(1, "ann", 0)).to_string().contains("choose from a, b, c with --group"));
     assert!(matches!(refusal(&mut b, JobSpec { group: "a,typo".into(), ..any }), Refusal::NoGroup { .. }));
 }
 
@@ -206,8 +214,14 @@ fn requests_go_to_the_whole_job() {
     b.step(Event::Resume { job: server });
     assert_eq!(job.map(|id| b.core.job(id).unwrap().priority), [7; 2]);
     b.run_roles(job);
-    let answer = b.step(Event::Stop { job: server, reason: String::new() }).pop();
-    assert!(matches!(answer, Some(Decision::Answer(Answer::Refused(_)))));
+    let reason = String::new;
+    for event in [
+        Event::Stop { job: server, reason: reason() },
+        Event::Hold { job: server, reason: reason() },
+        Event::Suspend { job: server, reason: reason() },
+    ] {
+        assert!(matches!(b.step(event).pop(), Some(Decision::Answer(Answer::Refused(_)))));
+    }
     b.step(Event::Stop { job: trainer, reason: String::new() });
     job.iter().for_each(|role| _ = b.end(*role, 143));
     assert_eq!(b.states(job), [Stopped; 2]);

@@ -1,6 +1,7 @@
 //! What ranks hold of nodes until they are over: the books of node, user, quota and array.
 
 use crate::job::{Job, RankState, Seat};
+use crate::policy::Policy;
 use crate::quota::{Held, held_by_seat};
 use crate::rank_key::RankKey;
 use crate::state::{Core, Out, planted};
@@ -9,10 +10,15 @@ use firefly_types::JobId;
 
 impl Job {
     /// What it holds against its quota now.
-    pub(crate) fn entitled_held(&self) -> Held {
-        let attempt = self.attempt().filter(|a| a.opportunistic.is_none());
-        let seats = attempt.into_iter().flat_map(|a| a.seats_held());
-        seats.fold(Held::default(), |sum, s| sum.plus(held_by_seat(&s.amount, &self.spec)))
+    pub(crate) fn entitled_held(&self, policy: &Policy) -> Held {
+        let is_entitled = self.attempt().is_some_and(|a| a.opportunistic.is_none());
+        if is_entitled { self.held(policy) } else { Held::default() }
+    }
+
+    /// What it holds now, also if that is borrowed.
+    pub(crate) fn held(&self, policy: &Policy) -> Held {
+        let held = self.open_seats().map(|(seat, model)| held_by_seat(&seat.amount, model, self, policy));
+        held.fold(Held::default(), Held::plus)
     }
 }
 
@@ -69,7 +75,7 @@ impl Core {
         // A clock that was set back charges nothing.
         seat.returned_unix_ms = now.unix_ms.max(started).max(1);
         let seat @ Seat { node, amount, milli, returned_unix_ms, .. } = seat.clone();
-        let group = job.spec.group.clone();
+        let (group, model) = (job.spec.group.clone(), attempt.gpu_type(index).to_owned());
         attempt.tally.seats -= 1;
         attempt.tally.milli -= milli;
         let last = attempt.tally.seats == 0;
@@ -77,12 +83,16 @@ impl Core {
         for _ in 0..=u32::from(twice) {
             job.days.charge(started, returned_unix_ms, |ms| seat.usage(&job.spec, ms));
         }
+        if !model.is_empty() {
+            let days = job.days_by_gpu_type.entry(model.clone()).or_default();
+            days.charge(started, returned_unix_ms, |ms| seat.usage(&job.spec, ms));
+        }
         if let Some(user) = self.users.known(&owner.user) {
             self.users.give_back(user, milli, now.mono);
         }
         let mut anew = false;
         if entitled {
-            self.ledger.release(&owner, held_by_seat(&amount, &job.spec));
+            self.ledger.release(&owner, held_by_seat(&amount, &model, job, &self.policy));
             // One who goes first may have waited for the quota.
             anew = self.limits.of(&owner).is_some();
         }
@@ -113,5 +123,9 @@ impl Core {
             anew |= self.jobs.get(&id).is_some_and(|j| j.array.is_some());
         }
         self.wake(&group, anew);
+        // A team's quotas span all groups.
+        if self.policy.gpu_quotas(&owner.team).is_some() {
+            self.wake_all();
+        }
     }
 }

@@ -345,6 +345,11 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl JobSpec {
+    /// The account that the submission names, cut to a length that keeps the stored accounts small.
+    pub fn account_label(&self) -> &str {
+        self.labels.get("account").map_or("", |name| &name[..name.floor_char_boundary(255)])
+    }
+
     /// The most nodes that it can use.
     pub fn largest(&self) -> u32 {
         self.nodes.max(self.most_nodes)

@@ -5,15 +5,29 @@ use crate::job::{
     ATTEMPTS_KEPT, Attempt, EndCause, Job, JobState, Opportunistic, RANKS_KEPT, RankSlot, RankState, Seat,
     Stage, Tally,
 };
+use crate::node::Node;
 use crate::order;
-use crate::quota::{Held, Owner, held_by_seat};
+use crate::quota::Owner;
 use crate::rank_key::RankKey;
 use crate::state::{Core, Out, reached};
 use crate::time::{HOUR_MS, Now};
 use crate::timers::Timer;
 use firefly_types::{AttemptEpoch, JobId, NodeId, Rank};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+/// The value of [`Attempt::gpu_types`].
+pub(crate) fn gpu_types(seats: &[Seat], nodes: &BTreeMap<NodeId, Node>) -> Vec<String> {
+    let model = |seat: &Seat| {
+        let node = nodes.get(&seat.node).filter(|_| seat.amount.gpus + seat.amount.partial_gpu() > 0);
+        node.map_or("", |node| node.record.info.gpu_type.as_str())
+    };
+    let mut models = Vec::from_iter(seats.iter().map(model));
+    if let Some(first) = models.first().filter(|first| models.iter().all(|model| model == *first)) {
+        models.truncate(usize::from(!first.is_empty()));
+    }
+    models.into_iter().map(str::to_owned).collect()
+}
 
 impl Core {
     /// Places a job.
@@ -34,7 +48,7 @@ impl Core {
         let user = self.users.known(&job.spec.user).unwrap_or(0);
         let mut ranks = Vec::with_capacity(nodes.len() * each as usize);
         let mut seats = Vec::with_capacity(nodes.len());
-        let (mut held, mut zones) = (Held::default(), BTreeSet::new());
+        let mut zones = BTreeSet::new();
         for (index, id_of_node) in nodes.iter().enumerate() {
             let Some(node) = self.nodes.get_mut(id_of_node) else { continue };
             let full = node.record.info.amount();
@@ -44,7 +58,6 @@ impl Core {
             node.take(id, u32::try_from(index).unwrap_or(u32::MAX), amount, gpus, whole);
             zones.insert(node.record.info.place.zone.clone());
             seats.push(Seat { node: *id_of_node, amount, milli, gpus, returned_unix_ms: 0 });
-            held = held.plus(held_by_seat(&amount, &job.spec));
             self.users.take(user, milli, now.mono);
             for _ in 0..each {
                 let rank = Rank(u32::try_from(ranks.len()).unwrap_or(u32::MAX));
@@ -73,6 +86,7 @@ impl Core {
             old.ranks.clear();
             old.seats.clear();
         }
+        job.attempts.iter_mut().for_each(|old| old.gpu_types.clear());
         let count = u32::try_from(ranks.len()).unwrap_or(u32::MAX);
         job.attempts.push(Attempt {
             epoch,
@@ -83,6 +97,7 @@ impl Core {
             cause: None,
             end_reason: String::new(),
             master_port: 0,
+            gpu_types: gpu_types(&seats, &self.nodes),
             seats,
             opportunistic,
             overdue: job.overdue_since.is_some(),
@@ -113,8 +128,9 @@ impl Core {
             self.opportunistic.insert(id);
             reached!(self, "opportunistic starts");
         } else {
-            self.ledger.charge(Owner::of(job), held);
+            self.ledger.charge(Owner::of(job), job.held(&self.policy));
         }
+        let has_gpu_quotas = self.policy.gpu_quotas(&job.team).is_some();
         if zones.len() > 1 {
             self.crossing.insert(id);
             reached!(self, "jobs across zones");
@@ -124,6 +140,11 @@ impl Core {
         }
         self.active.insert(id);
         self.watch_growth(id);
+        self.watch_budget(id, now);
+        // A head of the same team may now be over the quota, and must then give up its turn.
+        if has_gpu_quotas {
+            self.wake_all();
+        }
         // After the nodes were taken: those that were held for it never look free to others.
         self.drop_reservations(|(_, r)| r.job == id);
         self.drop_claim(id);

@@ -1,6 +1,5 @@
 //! The state of the scheduler: jobs, nodes and their indexes as one value. The decisions build on it.
 
-use crate::amount::Usage;
 use crate::baseline::Baseline;
 use crate::capacity::Capacity;
 use crate::event::{AccountRecord, Answer, Maintenance, Order, Record};
@@ -92,7 +91,10 @@ pub struct Core {
     pub(crate) spans: BTreeMap<String, GroupRunTimes>,
     pub(crate) estimated: Nanos,
     /// What jobs used that are no longer kept.
-    pub(crate) accounts: BTreeMap<AccountKey, Usage>,
+    pub(crate) accounts: BTreeMap<AccountKey, AccountRecord>,
+    /// The teams whose budgets were used up at the last check.
+    pub(crate) over_budget: BTreeSet<String>,
+    pub(crate) next_budget_check: Option<Nanos>,
     pub(crate) windows: BTreeMap<u32, Maintenance>,
     /// Jobs in the queue that look whether nodes are well.
     pub(crate) validations: BTreeSet<JobId>,
@@ -154,6 +156,10 @@ pub(crate) enum Planted {
     GpuModelsMixed,
     RolesStartApart,
     RolesOutliveJob,
+    GpuQuotaIgnored,
+    MaxTimeLimitIgnored,
+    BudgetIgnored,
+    ReservedNodesShared,
 }
 
 /// Whether a test planted this fault; always false outside tests.
@@ -202,7 +208,9 @@ impl Out {
 impl Core {
     /// An empty cluster.
     pub fn new(policy: Policy) -> Self {
+        let without_budget = policy.teams.iter().filter(|(_, team)| team.budget_gpu_hours == Some(0));
         Self {
+            over_budget: without_budget.map(|(name, _)| name.clone()).collect(),
             users: Users::new(&policy),
             limits: Limits::new(&policy.quotas),
             policy: policy.resolved(),
@@ -239,6 +247,7 @@ impl Core {
             spans: BTreeMap::new(),
             estimated: Nanos(0),
             accounts: BTreeMap::new(),
+            next_budget_check: None,
             windows: BTreeMap::new(),
             validations: BTreeSet::new(),
             multi_group: BTreeSet::new(),
@@ -255,10 +264,7 @@ impl Core {
     /// Everything that must be durable for [`Core::restore`].
     pub fn records(&self) -> Vec<Record> {
         let jobs = self.jobs.values().map(|j| Record::Job(Box::new(j.clone())));
-        let accounts = self.accounts.iter().map(|(key, used)| {
-            let AccountKey { day, user, group } = key.clone();
-            Record::Account(AccountRecord { day, user, group, used: *used })
-        });
+        let accounts = self.accounts.values().cloned().map(Record::Account);
         jobs.chain(self.nodes.values().map(|n| Record::Node(Box::new(n.record.clone()))))
             .chain(accounts)
             .chain(self.windows.values().map(|w| Record::Maintenance(w.clone())))

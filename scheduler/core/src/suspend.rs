@@ -58,6 +58,9 @@ impl Core {
     /// A person's wish: the job gives its nodes back and is held.
     pub(crate) fn suspend_for_person(&mut self, id: JobId, reason: String, now: Now, out: &mut Out) {
         let Some(job) = self.jobs.get(&id) else { return out.refuse(Refusal::NoJob(id)) };
+        if let Err(refusal) = self.check_whole_job(id, "suspend") {
+            return out.refuse(refusal);
+        }
         let label = job.label();
         let reason = if reason.is_empty() { "suspended by a user".to_owned() } else { reason };
         match job.state {

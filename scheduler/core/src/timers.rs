@@ -39,6 +39,8 @@ pub(crate) enum Timer {
     Gather(JobId),
     /// A maintenance window opens, comes near or closes.
     Maintenance(u32),
+    /// A team's budget may have run out, or have room again.
+    Budgets,
 }
 
 /// The timers, by time.

@@ -40,6 +40,7 @@ impl Core {
                 return out.refuse(Refusal::NotNow(what));
             }
             self.note_reopened(id);
+            self.rejoin_team(id);
         }
         let Some(job) = self.jobs.get_mut(&id) else { return };
         out.answer = Some(Answer::Job(id));
@@ -175,6 +176,14 @@ impl Core {
         }
         let spec = update.applied_to(&job.spec);
         spec.validate()?;
+        if update.labels.contains_key("account") {
+            self.policy.check_account(&spec)?;
+        }
+        // A job from before a lower maximum may still shorten its limit.
+        let is_shorter = (1..=job.spec.time_limit_ms).contains(&spec.time_limit_ms);
+        if update.time_limit_ms.is_some() && !update.is_privileged && !is_shorter {
+            self.policy.check_time_limit(&spec)?;
+        }
         if let Some((after, _)) = &update.dependencies {
             if after.iter().any(|d| d.job >= job.array_or_id()) {
                 return refuse("a job can depend only on older jobs");
@@ -200,8 +209,8 @@ impl Core {
                         "{id} is reserved for a waiting job; ask an operator to raise the limit"
                     ));
                 }
-                if self.windows.values().any(|window| window.nodes.contains(&id) && window.from_unix_ms < end)
-                {
+                let mut windows = self.windows.values().filter(|window| !window.admits(job));
+                if windows.any(|window| window.nodes.contains(&id) && window.from_unix_ms < end) {
                     return refuse(&format!(
                         "the new limit reaches into maintenance of {id}; ask an operator"
                     ));

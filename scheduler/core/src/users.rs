@@ -178,6 +178,7 @@ mod tests {
         let team = |shares, users: &[(&str, u32)]| TeamPolicy {
             shares,
             users: users.iter().map(|(u, s)| ((*u).to_owned(), *s)).collect(),
+            ..TeamPolicy::default()
         };
         let teams =
             [("t".to_owned(), team(1, &[("a", 1), ("b", 2)])), ("u".to_owned(), team(2, &[("c", 1)]))];

@@ -43,6 +43,10 @@ pub enum Binding {
     Array,
     /// Its owner's quota is used up.
     Quota,
+    /// Its team's budget of GPU hours is used up.
+    Budget,
+    /// Its nodes are reserved for another team, or its own reservation is not in force.
+    Reservation,
     /// Enough jobs span zones.
     CrossZone,
     /// Too few nodes in service are large enough, even if they were idle.
@@ -367,6 +371,13 @@ impl Core {
             None => self.choose(job, false, kept, now).map(drop),
         };
         match choice {
+            Err(Block::Quota) if self.lacks_budget(job) => self.explain_budget(job, lines),
+            Err(Block::TooLarge) if !job.spec.reservation.is_empty() => {
+                self.explain_own_reservation(job, now, lines)
+            }
+            Err(Block::TooLarge) if self.roles(job).any(|role| self.is_short_of_gpu_quota(role, now)) => {
+                self.explain_gpu_quota(job, lines)
+            }
             Err(Block::TooLarge) if job.spec.role.is_some() => {
                 lines.push("its roles do not fit together on the nodes that are ready now".into());
                 (Binding::TooFewNodes, Change::Wait, None)
@@ -430,6 +441,46 @@ impl Core {
         Err(block)
     }
 
+    fn explain_budget(&self, job: &Job, lines: &mut Vec<String>) -> (Binding, Change, Option<Duration>) {
+        let team = self.policy.teams.get(&job.team);
+        let hours = counted(team.and_then(|team| team.budget_gpu_hours).unwrap_or(0), "GPU hour");
+        let period =
+            team.and_then(|team| team.budget_days).map(|days| format!(" in {}", counted(days, "day")));
+        lines.push(format!(
+            "the team {} has used up its budget of {hours}{}: ask an administrator to raise it",
+            job.team,
+            period.unwrap_or_default()
+        ));
+        (Binding::Budget, Change::None, None)
+    }
+
+    fn explain_gpu_quota(&self, job: &Job, lines: &mut Vec<String>) -> (Binding, Change, Option<Duration>) {
+        let quotas = self.policy.teams.get(&job.team).into_iter().flat_map(|team| &team.gpus);
+        lines.push(format!("the job would exceed a GPU quota of the team {}", job.team));
+        for ((gpu_type, gpus), held) in quotas.zip(self.held_by_team(job.id, &job.team).0) {
+            let (name, held) = (crate::teams::type_name(gpu_type), f64::from(held) / 1_000.0);
+            lines.push(format!("the team's quota of {name} is {gpus}, and it holds {held}"));
+        }
+        let user = format!("the team {}", job.team);
+        (Binding::Quota, Change::Quota { user, jobs: BTreeSet::new() }, None)
+    }
+
+    fn explain_own_reservation(
+        &self,
+        job: &Job,
+        now: Now,
+        lines: &mut Vec<String>,
+    ) -> (Binding, Change, Option<Duration>) {
+        let name = &job.spec.reservation;
+        let begins_in = |w: &crate::event::Maintenance| w.from_unix_ms.saturating_sub(now.unix_ms) / 1_000;
+        lines.push(match self.reservations_of(name).map(begins_in).max() {
+            None => format!("the reservation {name} has ended: submit the job again without it"),
+            Some(0) => format!("too few nodes of the reservation {name} are ready"),
+            Some(seconds) => format!("it runs only in the reservation {name}, which begins in {seconds} s"),
+        });
+        (Binding::Reservation, Change::Wait, None)
+    }
+
     fn explain_quota(
         &self,
         job: &Job,
@@ -439,6 +490,11 @@ impl Core {
         let owner = Owner::of(job);
         let held = self.ledger.held(&owner);
         let quota = self.limits.of(&owner);
+        let least = self.roles(job).filter(|role| role.spec.group == owner.group);
+        let least = least.fold(held, |sum, role| sum.plus(quota::least_held(&role.spec)));
+        if self.policy.gpu_quotas(&job.team).is_some() && quota.is_none_or(|quota| quota.allows(least)) {
+            return self.explain_gpu_quota(job, lines);
+        }
         let limit = quota.map(ToString::to_string).unwrap_or_default();
         lines.push(format!(
             "the quota of {:?} in group {:?} at priority {} is {limit}; {} nodes, {} GPUs, {} \
@@ -446,7 +502,7 @@ impl Core {
             owner.user, owner.group, owner.priority, held.nodes, held.gpus, held.cores
         ));
         let mates = self.active.iter().filter_map(|j| self.jobs.get(j)).filter(|j| Owner::of(j) == owner);
-        let mates = mates.map(|j| (j.entitled_held(), j.id)).collect();
+        let mates = mates.map(|j| (j.entitled_held(&self.policy), j.id)).collect();
         let jobs = fewest(quota, held, crate::quota::least_held(&job.spec), mates);
         let latest = self.latest_end(&jobs, None, now);
         if self.policy.borrow && job.spec.suspendable && job.spec.role.is_none() {
@@ -507,10 +563,20 @@ impl Core {
             want.saturating_sub(u32::try_from(large).unwrap_or(u32::MAX))
         };
         if missing(&after) == 0 {
-            let windows = self.windows.values().filter(|w| !w.nodes.is_disjoint(&maintained));
+            let windows =
+                self.windows.values().filter(|w| !w.admits(job) && !w.nodes.is_disjoint(&maintained));
             let last = windows.max_by_key(|w| w.until_unix_ms);
             let reason = last.map(|w| format!(" ({})", w.reason)).unwrap_or_default();
             let left = last.map(|w| Duration::from_millis(w.until_unix_ms.saturating_sub(now.unix_ms)));
+            if let Some(window) = last.filter(|window| !window.team.is_empty()) {
+                lines.push(format!(
+                    "it needs nodes that are reserved for the team {} ({}); the reservation ends in {} s",
+                    window.team,
+                    node_names(&window.nodes),
+                    left.unwrap_or_default().as_secs()
+                ));
+                return (Binding::Reservation, Change::Wait, left);
+            }
             lines.push(format!(
                 "maintenance{reason} makes {} unavailable: the job starts after the \
                  maintenance, in {} s at the earliest",
@@ -559,10 +625,10 @@ impl Core {
         if job.spec.role.is_none() {
             self.describe_nodes(job, now, lines);
         }
-        let is_idle = |node: &NodeId| self.nodes.get(node).is_some_and(Node::idle);
-        let has_idle_nodes =
-            self.reservations.get(&job.spec.group).is_some_and(|r| r.nodes.iter().any(is_idle));
-        if let Some(other) = ahead.filter(|_| has_idle_nodes) {
+        let is_usable = |node: &Node| node.idle() || node.has_room(&job.spec.request(), job.spec.whole());
+        let reserved = self.reservations.get(&job.spec.group).into_iter().flat_map(|r| &r.nodes);
+        let has_free_nodes = reserved.filter_map(|node| self.nodes.get(node)).any(is_usable);
+        if let Some(other) = ahead.filter(|_| has_free_nodes) {
             let priority = self.jobs.get(&other).map_or(0, |j| j.priority);
             lines.push(format!("free nodes are reserved for {} (priority {priority})", self.label(other)));
         }
@@ -602,7 +668,9 @@ impl Core {
             if firm.is_empty() { self.longest_grace(&jobs) } else { self.latest_end(&firm, next, now) };
         if !firm.is_empty() {
             let when = latest.map(|l| format!(", in {} s at the latest", l.as_secs())).unwrap_or_default();
-            lines.push(format!("{} must finish first{when}", self.names(&firm)));
+            let is_suspendable = |id: &JobId| self.jobs.get(id).is_some_and(|job| job.spec.suspendable);
+            let or = if firm.iter().any(is_suspendable) { " or be preempted" } else { "" };
+            lines.push(format!("{} must finish{or} first{when}", self.names(&firm)));
         }
         lines.push(if jobs.is_empty() {
             "it starts with the next free nodes".into()
@@ -639,7 +707,8 @@ impl Core {
     fn maintained(&self, job: &Job, now: Now) -> BTreeSet<NodeId> {
         let (group, each) = (&job.spec.group, job.spec.request());
         let closing = self.closing_nodes(job, now);
-        let open = self.windows.values().filter(|w| w.from_unix_ms <= now.unix_ms).flat_map(|w| &w.nodes);
+        let open = self.windows.values().filter(|w| w.from_unix_ms <= now.unix_ms && !w.admits(job));
+        let open = open.flat_map(|w| &w.nodes);
         let mut nodes: BTreeSet<NodeId> = open.chain(&closing).copied().collect();
         nodes.retain(|n| {
             self.nodes.get(n).is_some_and(|n| {
@@ -663,6 +732,7 @@ impl Core {
              {large} large enough",
             counted(want, kind)
         ));
+        lines.extend(self.missing_group(&job.spec));
         let models = Vec::from_iter(
             self.gpu_choices(&job.spec).iter().map(|(model, n)| format!("{n} with {model:?}")),
         );
@@ -701,7 +771,7 @@ impl Core {
                             "; its agent needs an upgrade"
                         }
                         _ if !job.spec.wants(node) => "; excluded by the job's node list",
-                        _ if closing.contains(&id) => "; its maintenance begins before this job would end",
+                        _ if closing.contains(&id) => "; it is reserved, or due for maintenance",
                         Some(until) if *until > now.unix_ms => {
                             "; avoided if possible, because an attempt failed there"
                         }

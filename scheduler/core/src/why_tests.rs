@@ -150,6 +150,17 @@ fn waits_for(binding: &Binding) -> (Bench, JobId, usize) {
             let job = b.submit_spec(firm(2, "a", 0));
             (b, job, 1)
         }
+        Binding::Budget => {
+            let mut b = crate::team_tests::lab(&["H100"], |team| team.budget_gpu_hours = Some(0));
+            let job = b.submit_spec(crate::team_tests::gpus("ann", 1, ""));
+            (b, job, 0)
+        }
+        Binding::Reservation => {
+            let mut b = crate::team_tests::lab(&["H100"], |_| {});
+            b.reserve_for("vision", 1, 0);
+            let job = b.submit_spec(firm(1, "eve", 0));
+            (b, job, 1)
+        }
         Binding::Standbys => {
             let groups = [(String::new(), GroupPolicy { nodes: 4, standbys: 1 })].into();
             let mut b = bench(4, Policy { groups, ..Policy::default() });
@@ -191,6 +202,8 @@ fn the_change_that_is_named_for_each_reason_helps() {
         Binding::CrossZone,
         Binding::TooFewNodes,
         Binding::Maintenance,
+        Binding::Budget,
+        Binding::Reservation,
         Binding::Standbys,
         Binding::NoRoom,
         Binding::Behind(any),

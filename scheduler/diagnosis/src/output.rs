@@ -13,6 +13,8 @@ pub struct Settings {
     pub idle_gpus_timeout_ms: u64,
     /// Inactivity is normal for the job.
     pub is_interactive: bool,
+    /// The job is a role that waits for the requests of another, perhaps in a collective. No pause is a hang then.
+    pub is_server: bool,
     /// A hang restarts the job.
     pub restarts: bool,
 }

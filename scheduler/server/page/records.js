@@ -7,7 +7,7 @@ import { PERIODS, goodputText } from "./goodput.js";
 /** @type {Record<number, string>} */
 const CREDENTIALS = { 0: "the cluster secret", 4294967293: "a Unix account", 4294967294: "a node key", 4294967295: "a job token" };
 
-const BY = /** @type {const} */ ([["user", "user"], ["group", "node group"], ["job", "job"], ["day", "day"]]);
+const BY = /** @type {const} */ ([["user", "user"], ["account", "account"], ["gpu-type", "GPU type"], ["group", "node group"], ["job", "job"], ["day", "day"]]);
 const HOUR = 3_600_000;
 
 /** @param {number} ms */
@@ -37,9 +37,11 @@ export const accounts = {
         choices("Group by", "by", BY, by),
         choices("Period", "days", PERIODS, days)),
       lines.length === 0 ? el("p", {}, "No usage in this period.") : table("Usage", [
-        [by, key, by === "job" ? "name" : ""],
+        [by === "gpu-type" ? "GPU type" : by, key, by === "job" ? "name" : ""],
         ["share", share, "wide"],
         ["GPU hours", (line) => hours(line[2]), "number"],
+        ["idle GPU hours", (line) => hours(line[7]), "number wide"],
+        ...(lines.some((/** @type {any[]} */ line) => line[8] !== null) ? [/** @type {import("./parts.js").Column} */ (["cost", (/** @type {any[]} */ line) => line[8]?.toFixed(2) ?? "no price", "number"])] : []),
         ["core hours", (line) => hours(line[3]), "number wide"],
         ["rank hours", (line) => hours(line[4]), "number"],
         ["node hours", (line) => hours(line[5]), "number wide"],

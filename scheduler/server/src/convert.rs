@@ -2,7 +2,6 @@
 
 use crate::actor::View;
 use crate::auth::job_token;
-use crate::goodput::GoodputSum;
 use crate::roles;
 use crate::secrets;
 use crate::usage::LiveUsage;
@@ -12,7 +11,7 @@ use firefly_types::{AttemptEpoch, ClusterSecret, ErrorKind, JobId, Rank, WireErr
 use scheduler_core::{
     After, Attempt, Binding, Change, Core, Dependency, EndCause, Exit, Explanation, Job, JobSpec, JobState,
     Maintenance, Node, NodeInfo, NodeState, Numbers, Order, Place, RankKey, RankReport, RankSlot, RankState,
-    Reported, Role, Usage,
+    Reported, Role,
 };
 use scheduler_job::variables::{CODE_CHECK, REDUCE_SECRET};
 use std::collections::BTreeMap;
@@ -74,6 +73,7 @@ macro_rules! wishes {
             gpus_per_node: $spec.gpus_per_node,
             gpu_share: $spec.gpu_share,
             is_shared: $spec.is_shared,
+            reservation: $spec.reservation.clone(),
             hardware: $spec.hardware.clone().into(),
             cores_per_node: $spec.cores_per_node,
             memory_per_node_bytes: $spec.memory_per_node_bytes,
@@ -350,6 +350,9 @@ pub(crate) fn listed_to(job: &Job, view: View<'_>, detail: Detail, reasons: &mut
         .or_else(|| view.diagnoses.obstacle(job))
         .or_else(|| view.diagnoses.storage_wait(job.id));
     let mut spec = spec_to(&job.spec, view.core, detail);
+    if !job.team.is_empty() {
+        spec.labels.insert("account".into(), job.team.clone());
+    }
     if job.attempts.is_empty() && !job.spec.groups.is_empty() {
         spec.group = job.spec.groups.join(",");
     }
@@ -406,6 +409,8 @@ pub(crate) fn binding_to(binding: &Binding) -> &'static str {
         Binding::CrossZone => "cross-zone",
         Binding::TooFewNodes => "too-few-nodes",
         Binding::Maintenance => "maintenance",
+        Binding::Budget => "budget",
+        Binding::Reservation => "reservation",
         Binding::Standbys => "standbys",
         Binding::NoRoom => "no-room",
         Binding::Behind(_) => "behind",
@@ -447,54 +452,8 @@ pub(crate) fn window_to(window: &Maintenance) -> wire::Maintenance {
         from_unix_ms: window.from_unix_ms,
         until_unix_ms: window.until_unix_ms,
         reason: window.reason.clone(),
+        team: window.team.clone(),
     }
-}
-
-/// What was used in the days that were asked for, added up as far as they were. `only`: by these jobs.
-pub(crate) fn accounts_to(
-    request: &wire::AccountsRequest,
-    only: Option<&[JobId]>,
-    view: View<'_>,
-) -> Vec<wire::Account> {
-    let array = |job: JobId| view.core.job(job).and_then(|j| j.array).map_or(job, |(first, _)| first);
-    let mut sums: BTreeMap<(u32, &str, &str, u64), (Usage, GoodputSum)> = BTreeMap::new();
-    let days = request.from_day..=request.until_day;
-    let charges = view.core.charges(view.now).filter(|c| days.contains(&c.day));
-    let charges =
-        charges.filter(|c| only.is_none_or(|only| c.job.is_some_and(|job| only.binary_search(&job).is_ok())));
-    for c in charges.filter(|c| request.user.is_empty() || c.user == request.user) {
-        let key = (
-            if request.by_day { c.day } else { 0 },
-            if request.by_user { c.user } else { "" },
-            if request.by_group { c.group } else { "" },
-            c.job.filter(|_| request.by_job).map_or(0, |job| array(job).0),
-        );
-        let (used, goodput) = sums.entry(key).or_default();
-        used.add(&c.used);
-        goodput.add(view.goodput, &c);
-    }
-    let account =
-        |((day, user, group, job_id), (used, goodput)): ((u32, &str, &str, u64), (Usage, GoodputSum))| {
-            wire::Account {
-                day,
-                user: user.into(),
-                group: group.into(),
-                job_id,
-                job_name: view
-                    .core
-                    .members(JobId(job_id))
-                    .next()
-                    .map(|j| j.spec.name.clone())
-                    .unwrap_or_default(),
-                gpu_ms: used.gpu_ms,
-                core_ms: used.core_ms,
-                slot_ms: used.slot_ms,
-                node_ms: used.node_ms,
-                goodput: Some(goodput.of_slots()),
-                gpu_goodput: Some(goodput.of_gpus()),
-            }
-        };
-    sums.into_iter().map(account).collect()
 }
 
 pub(crate) fn nodes_to(view: View<'_>) -> Vec<wire::Node> {
@@ -715,7 +674,7 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
             master_address: core.node(master)?.record.info.address.clone(),
             master_port: master_port.into(),
             hosts: core.job(job).filter(|j| j.spec.slurm).map(|j| hosts(j, core)).unwrap_or_default(),
-            role_variables: core.job(job).map(|job| roles::variables(job, core)).unwrap_or_default(),
+            role_variables: core.job(job).map(|job| roles::variables(job, core, hosts)).unwrap_or_default(),
         }),
         Order::Suspend { grace, .. } => {
             let suspend = core.job(job)?.attempt().and_then(|a| a.suspend.as_ref());
@@ -912,6 +871,7 @@ mod tests {
             roles: Vec::new(),
             gpu_share: 45,
             is_shared: true,
+            reservation: "vision".into(),
             on_hang: "restart".into(),
             on_node_loss: "fence".into(),
             max_same_step_failures: 43,

@@ -79,6 +79,7 @@ fn settings(job: &Job, policy: &Policy) -> Settings {
         hang_timeout_ms: or_default(job.spec.hang_timeout_ms, policy.hang_timeout_ms),
         idle_gpus_timeout_ms: or_default(job.spec.idle_gpus_timeout_ms, policy.idle_gpus_timeout_ms),
         is_interactive: job.spec.is_interactive(),
+        is_server: job.spec.is_side_role() && job.spec.hang_timeout_ms == 0 && job.spec.on_hang.is_empty(),
         restarts: job.spec.hang_action(policy) == HangAction::Restart,
     }
 }
@@ -253,7 +254,10 @@ impl Diagnoses {
                     let action =
                         (incident.kind() == IncidentKind::IdleGpus).then(|| job.spec.idle_gpu_action(policy));
                     if action == Some(IdleGpuAction::Stop) {
-                        tasks.push(Task::Event(Event::Stop { job: id, reason: incident.lines.join("; ") }));
+                        tasks.push(Task::Event(Event::Stop {
+                            job: job.main_role(),
+                            reason: incident.lines.join("; "),
+                        }));
                     }
                     let is_wanted = action == Some(IdleGpuAction::Notify)
                         || job.spec.notify.iter().any(|event| event == "incident");

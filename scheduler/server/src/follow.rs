@@ -106,23 +106,14 @@ impl Follow {
         loop {
             // Check the state before reading, so that no line written before the end is missed.
             let done = self.request.follow && self.is_done(&mut ended).await?;
-            for at in 0..self.parts.len() {
-                // A removed job's log never changes.
-                if !first && !self.parts[at].changed.has_changed().unwrap_or(false) {
-                    continue;
-                }
-                self.parts[at].changed.mark_unchanged();
-                loop {
-                    let (chunks, next) = self.parts[at].read().await?;
-                    self.parts[at].cursor = next;
-                    if chunks.is_empty() {
-                        break;
-                    }
-                    for chunk in chunks.into_iter().filter(|c| self.wanted(c)) {
-                        if !self.send(at, chunk).await {
-                            return Ok(());
-                        }
-                    }
+            // A removed job's log never changes.
+            let is_new = |at: &usize| first || self.parts[*at].changed.has_changed().unwrap_or(false);
+            let changed = Vec::from_iter((0..self.parts.len()).filter(is_new));
+            // The lines of roles belong together, unlike those of an array's jobs.
+            let has_roles = self.parts.first().is_some_and(|part| !part.source.role.is_empty());
+            for parts in changed.chunks(if has_roles { usize::MAX } else { 1 }) {
+                if !self.send_merged(parts).await? {
+                    return Ok(());
                 }
             }
             first = false;
@@ -139,6 +130,29 @@ impl Follow {
                     }
                 }
                 parts => tokio::time::sleep(poll.max(poll_interval(parts.len()))).await,
+            }
+        }
+    }
+
+    /// Sends the new lines of some logs, the oldest first. Returns false if the client has disconnected.
+    async fn send_merged(&mut self, parts: &[usize]) -> Result<bool, Status> {
+        parts.iter().for_each(|at| self.parts[*at].changed.mark_unchanged());
+        let mut unsent = Vec::from_iter(parts.iter().map(|at| (*at, VecDeque::new())));
+        loop {
+            for (at, chunks) in unsent.iter_mut().filter(|(_, chunks)| chunks.is_empty()) {
+                let (read, next) = self.parts[*at].read().await?;
+                (*chunks, self.parts[*at].cursor) = (read.into(), next);
+            }
+            unsent.retain(|(_, chunks)| !chunks.is_empty());
+            // Of equal times, the main role's line comes last.
+            let Some((at, chunks)) = unsent.iter_mut().rev().min_by_key(|(_, chunks)| chunks[0].unix_ms)
+            else {
+                return Ok(true);
+            };
+            if let Some(chunk) = chunks.pop_front().filter(|chunk| self.wanted(chunk))
+                && !self.send(*at, chunk).await
+            {
+                return Ok(false);
             }
         }
     }

@@ -22,6 +22,7 @@
 //!   job's log never exceeds its limit.
 
 mod account_watch;
+mod accounting;
 mod actor;
 mod arrays;
 mod auth;

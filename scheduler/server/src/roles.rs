@@ -9,7 +9,12 @@ fn list(items: impl Iterator<Item = String>) -> String {
 }
 
 /// The variables with the rank's own role and the addresses of all roles. None for a job without roles.
-pub(crate) fn variables(job: &Job, core: &Core) -> HashMap<String, String> {
+/// `node_names` gives the names of a role's nodes for Slurm's variables.
+pub(crate) fn variables(
+    job: &Job,
+    core: &Core,
+    node_names: fn(&Job, &Core) -> Vec<String>,
+) -> HashMap<String, String> {
     let mut env = HashMap::new();
     if job.spec.role.is_none() {
         return env;
@@ -34,6 +39,10 @@ pub(crate) fn variables(job: &Job, core: &Core) -> HashMap<String, String> {
                 attempt.ranks.iter().filter_map(|slot| Some(address(slot.node, *slot.ports.get(index)?)));
             set(&format!("ADDR_{name}"), list(ranks));
         }
+    }
+    for (index, role) in core.roles(job).enumerate().filter(|_| job.spec.slurm) {
+        env.insert(format!("SLURM_JOB_ID_HET_GROUP_{index}"), role.id.0.to_string());
+        env.insert(format!("SLURM_JOB_NODELIST_HET_GROUP_{index}"), node_names(role, core).join(","));
     }
     env
 }

@@ -852,10 +852,9 @@ impl Scheduler for Service {
                 "" => None,
                 wanted => Some(Selection::find_for_status(view.core, wanted, &caller)?),
             };
-            Ok::<_, Status>(convert::accounts_to(&request, only.as_ref().map(Selection::jobs), view))
+            Ok::<_, Status>(crate::accounting::report(&request, only.as_ref().map(Selection::jobs), view))
         };
-        let accounts = self.actor.query(look).await??;
-        Ok(Response::new(wire::AccountsReply { accounts, ..Default::default() }))
+        Ok(Response::new(self.actor.query(look).await??))
     }
 
     async fn policy(

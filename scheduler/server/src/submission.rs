@@ -41,6 +41,7 @@ impl Submission {
                 .roles
                 .push(Self::of_one(role, String::new(), caller, core, secret).map_err(named)?.spec);
         }
+        submission.warnings.extend(team_warnings(&submission.spec, core.policy()));
         Ok(submission)
     }
 
@@ -82,6 +83,18 @@ impl Submission {
         }
         Ok(Self { spec, key, warnings })
     }
+}
+
+/// The ways in which the rules of teams change a submission.
+fn team_warnings(spec: &JobSpec, policy: &Policy) -> impl Iterator<Item = String> {
+    let (team, named) = (policy.team_of(&spec.user), spec.account_label());
+    let account = (!team.is_empty() && !named.is_empty() && named != team)
+        .then(|| format!("the job is charged to your team {team}, and not to the account {named:?}"));
+    let max = policy.max_time_limit_of(&spec.user).filter(|_| spec.time_limit_ms == 0);
+    let max = max.map(|ms| firefly_types::Span(std::time::Duration::from_millis(ms)));
+    account
+        .into_iter()
+        .chain(max.map(|max| format!("the job has no time limit, so it gets the maximum of {max}")))
 }
 
 fn invalid(what: &str) -> Status {

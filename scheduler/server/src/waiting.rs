@@ -49,6 +49,7 @@ impl Reasons {
         let own = job.state == JobState::Held
             || !job.avoid.is_empty()
             || job.spec.role.is_some()
+            || !job.spec.reservation.is_empty()
             || job.spec.pins.iter().any(|pin| !pin.is_taken())
             || job.not_before > view.now.mono
             || job.attempt().is_some_and(|attempt| attempt.needs_fence)
@@ -115,6 +116,8 @@ fn short(explanation: &Explanation, job: &Job, core: &Core) -> String {
         (Binding::Array, _) => "other jobs of its array".into(),
         (Binding::Quota, Change::Quota { user, .. }) if !user.is_empty() => format!("quota of {user}"),
         (Binding::Quota, _) => "quota".into(),
+        (Binding::Budget, _) => format!("a higher budget of the team {}", job.team),
+        (Binding::Reservation, _) => "the start or end of a reservation".into(),
         (Binding::CrossZone, _) => "free nodes in one zone".into(),
         (Binding::TooFewNodes, Change::MoreNodes(more)) => {
             format!("{} of sufficient size", counted(more, "more node"))

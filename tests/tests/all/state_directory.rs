@@ -162,3 +162,39 @@ fn simulated_nodes_have_their_own_names_and_gpus() {
     }
     assert_eq!(ff("srun -w small printenv SLURMD_NODENAME").ok(), "small\n");
 }
+
+#[test]
+fn a_team_keeps_its_quota_and_reservation_and_is_charged_by_gpu_type() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = StateDirectory(dir.path().join("state"));
+    let ff = |line: &str| cluster.ff(&Vec::from_iter(line.split(' ')));
+    let nodes = "--node big,gpus=4,gpu-type=H100 --node small,gpu-type=L4";
+    ff(&format!("up --port-base 0 --storage-servers 1 --replication 1 {nodes}")).ok();
+    ff("srun -A =grant --gres=gpu:l4:1 true").ok();
+    let user = ff("sacct -nXP -o User").ok().trim().to_owned();
+    let path = cluster.0.join("conf/scheduler.toml");
+    let policy = format!(
+        "[scheduler.policy]\ngpu_prices = {{ h100 = 3600, l4 = 0.5 }}\nteams.speech = {{}}\n\
+         [scheduler.policy.teams.vision]\nusers = {{ {user:?} = 1 }}\ngpus = {{ h100 = 2 }}\n\
+         max_time_limit_ms = 3600000\nbudget_gpu_hours = 5\n"
+    );
+    std::fs::write(&path, std::fs::read_to_string(&path).unwrap() + "\n" + &policy).unwrap();
+    ff("job policy --reload").ok();
+
+    ff("run --gpus 3 -- true").fails(2, "2 of the GPU type h100");
+    ff("srun -A speech true").fails(2, "not a member");
+    ff("node reserve big --team speech --for 1h").ok();
+    assert!(ff("run -d --gpus 2 -- true").err.contains("gets the maximum of 1h"));
+    assert!(ff("job why j2").ok().contains("reserved for the team speech"));
+    ff("node maintenance rm 1").ok();
+    ff("job wait j2").ok();
+
+    let csv = ff("job acct --by account,gpu-type --csv").ok();
+    let row = |start: &str| csv.lines().find_map(|line| line.strip_prefix(start)).expect(&csv);
+    assert_eq!(row("account,gpu_type,"), "gpu_hours,idle_gpu_hours,core_hours,rank_hours,node_hours,cost");
+    row("'=grant,L4,");
+    let figures = Vec::from_iter(row("vision,H100,").split(',').map(|cell| cell.parse::<f64>().unwrap()));
+    assert!(figures[5] > 0.0 && (figures[5] - figures[0] * 3_600.0).abs() < 0.01, "{csv}");
+    assert!(ff("job acct -A vision").ok().contains("of its budget of 5.0 GPU hours"));
+    assert_eq!(ff("sacct -nXP -A vision -o JobID,Account").ok(), "2|vision\n");
+}

@@ -1,12 +1,14 @@
 //! `ff job acct`: who used how much.
 
 use super::goodput::percent;
+use super::results::as_text;
 use crate::date::Date;
 use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use firefly_proto::scheduler::{Account, AccountsRequest, Goodput};
+use firefly_proto::scheduler::{Account, AccountsReply, AccountsRequest, Goodput};
+use firefly_types::text::visible;
 use firefly_types::{JobId, Span};
 use scheduler_client::goodput::PARTS;
 use std::str::FromStr;
@@ -27,6 +29,12 @@ pub struct AcctArgs {
     /// Only this job or array: `j12`, or `j12[3]` for one job of an array
     #[arg(short = 'j', long, default_value = "", hide_default_value = true)]
     job: String,
+    /// Only this account's jobs
+    #[arg(short = 'A', long, default_value = "", hide_default_value = true)]
+    account: String,
+    /// Print CSV
+    #[arg(long, conflicts_with = "goodput")]
+    csv: bool,
     /// Show the share of each part of the allocated time, such as start-up and hangs
     #[arg(long)]
     goodput: bool,
@@ -59,6 +67,8 @@ impl Period {
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 enum By {
     User,
+    Account,
+    GpuType,
     Group,
     Job,
     Day,
@@ -109,9 +119,15 @@ pub(super) async fn print(
         by_group: by(By::Group),
         by_job: by(By::Job),
         job: args.job.clone(),
-        ..Default::default()
+        by_account: by(By::Account),
+        by_gpu_type: by(By::GpuType),
+        account: args.account.clone(),
     };
-    let mut accounts = scheduler.accounts(request).await.map_err(|s| sentence(&s))?.into_inner().accounts;
+    let AccountsReply { mut accounts, budgets, has_accounts } =
+        scheduler.accounts(request).await.map_err(|s| sentence(&s))?.into_inner();
+    if !has_accounts && (by(By::Account) || by(By::GpuType) || !args.account.is_empty() || args.csv) {
+        bail!("cannot report accounts, GPU types or costs: the scheduler is too old; upgrade it");
+    }
     // Days in order; within one whoever used most first.
     accounts.sort_by_key(|a| (a.day, std::cmp::Reverse((a.gpu_ms, a.core_ms, a.slot_ms))));
     if json {
@@ -119,46 +135,93 @@ pub(super) async fn print(
         println!("{}", serde_json::to_string_pretty(&lines)?);
         return Ok(());
     }
+    if args.csv {
+        return print_csv(&accounts, &args.by);
+    }
     if accounts.is_empty() {
         println!("no usage {period}");
-        return Ok(());
+    } else {
+        print_table(&accounts, &args);
+        println!("{period} (UTC); node hours count only whole nodes");
     }
-    let columns = args.by.iter().map(|by| match by {
-        By::User => "user",
-        By::Group => "group",
-        By::Job => "job",
-        By::Day => "day",
-    });
-    let mut columns: Vec<&str> =
-        columns.chain(["GPU hours", "core hours", "rank hours", "node hours"]).collect();
+    for budget in budgets {
+        let [used, limit] = [budget.used_gpu_ms, budget.budget_gpu_ms].map(hours);
+        println!("the team {} has used {used} of its budget of {limit} GPU hours", budget.team);
+    }
+    Ok(())
+}
+
+impl By {
+    /// Its key in JSON and CSV.
+    fn key(self) -> &'static str {
+        match self {
+            By::User => "user",
+            By::Account => "account",
+            By::GpuType => "gpu_type",
+            By::Group => "group",
+            By::Job => "job",
+            By::Day => "day",
+        }
+    }
+}
+
+fn print_csv(accounts: &[Account], by: &[By]) -> Result<()> {
+    let figures = ["gpu_hours", "idle_gpu_hours", "core_hours", "rank_hours", "node_hours", "cost"];
+    let names = by.iter().map(|by| by.key()).chain(by.contains(&By::Job).then_some("name"));
+    let keys = Vec::from_iter(names.chain(figures));
+    let mut out = csv::Writer::from_writer(firefly_console::out::Out);
+    out.write_record(&keys)?;
+    for line in accounts.iter().map(|account| to_json(account, by)) {
+        out.write_record(keys.iter().map(|key| match &line[key] {
+            serde_json::Value::String(text) => as_text(&visible(text)),
+            number => number.as_f64().map(|number| format!("{number:.6}")).unwrap_or_default(),
+        }))?;
+    }
+    Ok(out.flush()?)
+}
+
+fn print_table(accounts: &[Account], args: &AcctArgs) {
+    let names = args.by.iter().map(|by| if *by == By::GpuType { "GPU type" } else { by.key() });
+    let mut columns = Vec::from_iter(names.chain([
+        "GPU hours",
+        "idle GPU hours",
+        "core hours",
+        "rank hours",
+        "node hours",
+    ]));
+    let has_prices = accounts.iter().any(|account| account.cost.is_some());
+    columns.extend(has_prices.then_some("cost"));
     if args.goodput {
         columns.extend(PARTS.map(|(key, _)| key));
     } else {
         columns.extend(["goodput", "lost", "unknown"]);
     }
     let mut shown = table(&columns);
-    let mut sum = [0; 4];
-    for account in &accounts {
-        let used = [account.gpu_ms, account.core_ms, account.slot_ms, account.node_ms];
-        sum.iter_mut().zip(used).for_each(|(sum, used)| *sum += used);
+    let figures = |accounts: &[Account]| {
+        let times = |a: &Account| [a.gpu_ms, a.idle_gpu_ms, a.core_ms, a.slot_ms, a.node_ms];
+        let sums = (0..5).map(|column| hours(accounts.iter().map(|account| times(account)[column]).sum()));
+        let cost = accounts.iter().map(|account| account.cost).sum::<Option<f64>>();
+        let cost = has_prices.then(|| cost.map_or("no price".into(), |cost| format!("{cost:.2}")));
+        Vec::from_iter(sums.chain(cost).chain(shares(accounts, args.goodput)))
+    };
+    for account in accounts {
         let names = args.by.iter().map(|by| name(account, *by));
-        let shares = shares(std::slice::from_ref(account), args.goodput);
-        shown.add_row(names.chain(used.map(hours)).chain(shares).collect::<Vec<_>>());
+        shown.add_row(Vec::from_iter(names.chain(figures(std::slice::from_ref(account)))));
     }
     if accounts.len() > 1 {
         let names = (0..args.by.len()).map(|i| if i == 0 { "all".to_owned() } else { String::new() });
-        shown.add_row(names.chain(sum.map(hours)).chain(shares(&accounts, args.goodput)).collect::<Vec<_>>());
+        shown.add_row(Vec::from_iter(names.chain(figures(accounts))));
     }
     println!("{shown}");
-    println!("{period} (UTC); node hours count only exclusively allocated nodes");
-    Ok(())
 }
 
 fn name(account: &Account, by: By) -> String {
+    let or_dash = |name: &str| if name.is_empty() { "-".into() } else { visible(name).into_owned() };
     match by {
         By::User => account.user.clone(),
-        By::Group if account.group.is_empty() => "-".into(),
-        By::Group => account.group.clone(),
+        By::Account => or_dash(&account.account),
+        By::GpuType => or_dash(&account.gpu_type),
+        By::Group => or_dash(&account.group),
         By::Job if account.job_id == 0 => "no longer kept".into(),
         By::Job => format!("{} {}", JobId(account.job_id), account.job_name).trim_end().to_owned(),
         By::Day => Date(account.day.into()).to_string(),
@@ -195,6 +258,8 @@ pub(super) fn hours(ms: u64) -> String {
 fn to_json(account: &Account, by: &[By]) -> serde_json::Value {
     let mut line = serde_json::json!({
         "gpu_hours": account.gpu_ms as f64 / 3.6e6,
+        "idle_gpu_hours": account.idle_gpu_ms as f64 / 3.6e6,
+        "cost": account.cost,
         "core_hours": account.core_ms as f64 / 3.6e6,
         "rank_hours": account.slot_ms as f64 / 3.6e6,
         "node_hours": account.node_ms as f64 / 3.6e6,
@@ -204,6 +269,8 @@ fn to_json(account: &Account, by: &[By]) -> serde_json::Value {
     for by in by {
         match by {
             By::User => line["user"] = account.user.clone().into(),
+            By::Account => line["account"] = account.account.clone().into(),
+            By::GpuType => line["gpu_type"] = account.gpu_type.clone().into(),
             By::Group => line["group"] = account.group.clone().into(),
             By::Day => line["day"] = Date(account.day.into()).to_string().into(),
             By::Job => {

@@ -101,6 +101,10 @@ pub(super) async fn run(
             .iter()
             .for_each(|cause| eprintln!("ff: some values of {job} are missing: {}", visible(cause)));
     }
+    // Most servers log no values.
+    if results.iter().any(|result| !result.metrics.is_empty()) {
+        results.retain(|result| !result.metrics.is_empty() || !result.job.contains('+'));
+    }
     JobResult::keep_differences(&mut results);
     let metrics = results.iter().flat_map(|result| &result.metrics);
     let goals: Goals = metrics.map(|(name, scalar)| (name.clone(), scalar.best)).collect();
@@ -159,7 +163,7 @@ fn default_metrics(goals: &Goals) -> Vec<&str> {
 }
 
 /// A CSV cell that no spreadsheet runs as a formula.
-fn as_text(cell: &str) -> String {
+pub(super) fn as_text(cell: &str) -> String {
     let is_formula = cell.trim_start().starts_with(['=', '+', '-', '@']) && cell.parse::<f64>().is_err();
     format!("{}{cell}", if is_formula { "'" } else { "" })
 }

@@ -138,7 +138,8 @@ pub(super) fn print_status(job: &Job) {
         let role = |role: &RoleStatus| {
             format!("{} ({}, {})", role.name, JobId(role.job_id), state_name(role.state()))
         };
-        println!("  role      {} of {}", spec.role, Vec::from_iter(job.roles.iter().map(role)).join(", "));
+        println!("  role      {}", spec.role);
+        println!("  all roles {}", Vec::from_iter(job.roles.iter().map(role)).join(", "));
     }
     println!("  command   {}", visible(&command_line(&spec)));
     println!(

@@ -1,5 +1,5 @@
-//! `sacctmgr` and `sshare`. Firefly accepts any account name and keeps no list of them. Clients read an empty list as
-//! "accounts are not enforced".
+//! `sacctmgr` and `sshare`. Firefly accepts any account name except another team's, so there is no list.
+//! Clients read an empty list as "accounts are not enforced".
 
 use super::clusters::CLUSTER;
 use super::sacct::{TableStyle, print_table};

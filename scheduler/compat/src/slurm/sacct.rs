@@ -36,6 +36,9 @@ pub(super) struct Sacct {
     /// Only jobs of these names
     #[arg(long, value_delimiter = ',')]
     name: Vec<String>,
+    /// Only jobs of these accounts
+    #[arg(short = 'A', long, value_delimiter = ',')]
+    accounts: Vec<String>,
     /// Only these partitions (node groups)
     #[arg(short = 'r', long, value_delimiter = ',')]
     partition: Vec<String>,
@@ -228,6 +231,9 @@ pub(super) async fn sacct(args: Sacct, global: &Global) -> Result<ExitCode> {
     let mut jobs = filter.list(&mut global.open()?.scheduler().await?).await?;
     jobs.retain(|s| {
         s.job.submitted_unix_ms <= until && (s.job.ended_unix_ms == 0 || s.job.ended_unix_ms >= from)
+    });
+    jobs.retain(|s| {
+        args.accounts.is_empty() || s.label("account").is_some_and(|a| args.accounts.contains(&a))
     });
 
     if args.json {

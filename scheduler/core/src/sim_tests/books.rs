@@ -43,6 +43,40 @@ pub(crate) struct Books {
     cordons: Vec<(u64, NodeId)>,
 }
 
+/// A new attempt stays off the nodes of other teams, and within its team's budget and GPU quotas.
+fn within_team_rules(core: &Core, job: &Job, attempt: &Attempt, now: Now) -> Check {
+    // A role that restarts alone keeps the nodes that it had.
+    if job.spec.is_side_role() && attempt.epoch.0 > 1 {
+        return Ok(());
+    }
+    let name = core.policy().team_of(&job.spec.user);
+    for window in core.maintenance().filter(|w| !w.team.is_empty() && w.team != name) {
+        if window.from_unix_ms <= now.unix_ms && attempt.seats.iter().any(|s| window.nodes.contains(&s.node))
+        {
+            return Err(format!("{} starts on the nodes of {window:?}", job.id));
+        }
+    }
+    let Some(team) = core.policy().teams.get(name) else { return Ok(()) };
+    let thousandths = |attempt: &Attempt, gpu_type: &str| {
+        let model = |node| core.node(node).map_or("", |node| &node.record.info.gpu_type);
+        let seats =
+            attempt.seats_held().filter(|s| gpu_type == "*" || model(s.node).eq_ignore_ascii_case(gpu_type));
+        seats.map(|seat| seat.amount.gpus * 1_000 + seat.amount.partial_gpu()).sum::<u32>()
+    };
+    if team.budget_gpu_hours == Some(0) && thousandths(attempt, "*") > 0 {
+        return Err(format!("{} gets GPUs without a budget", job.id));
+    }
+    for (gpu_type, quota) in team.gpus.iter().filter(|_| attempt.opportunistic.is_none()) {
+        let attempts = core.jobs().filter(|j| team.users.contains_key(&j.spec.user)).filter_map(Job::attempt);
+        let held: u32 =
+            attempts.filter(|a| a.opportunistic.is_none()).map(|a| thousandths(a, gpu_type)).sum();
+        if thousandths(attempt, gpu_type) > 0 && held > quota * 1_000 {
+            return Err(format!("with {}, the team holds {held} thousandths of {gpu_type}", job.id));
+        }
+    }
+    Ok(())
+}
+
 impl Books {
     /// Judges one step of the core.
     pub(super) fn after_step(&mut self, core: &Core, now: Now, decisions: &[Decision]) -> Check {
@@ -53,7 +87,7 @@ impl Books {
                 self.running_since.entry((key.job, key.epoch)).or_insert(now.unix_ms);
             }
         }
-        self.starts(core)?;
+        self.starts(core, now)?;
         self.retries(core, decisions)?;
         self.displacements(core, now, decisions)?;
         self.zones(core)?;
@@ -82,7 +116,7 @@ impl Books {
     }
 
     /// New attempts of this step: within quota, gangs whole, in the zones that they may span.
-    fn starts(&mut self, core: &Core) -> Check {
+    fn starts(&mut self, core: &Core, now: Now) -> Check {
         let mut fresh = Vec::new();
         for job in core.jobs() {
             let epoch = job.epoch();
@@ -92,6 +126,7 @@ impl Books {
         }
         for job in fresh {
             let Some(attempt) = job.attempt().filter(|a| a.stage == Stage::Preparing) else { continue };
+            within_team_rules(core, job, attempt, now)?;
             if attempt.opportunistic.is_some() {
                 continue;
             }

@@ -126,6 +126,8 @@ fn no_history_breaks_a_promise() {
         "running nodes declared off",
         "failures with evidence",
         "requested checks",
+        "reservations for teams",
+        "suspensions for budgets",
         "jobs with roles",
         "roles restarted alone",
     ] {
@@ -181,6 +183,10 @@ fn every_planted_bug_is_found() {
         Planted::FaultRequeuesUnbounded,
         Planted::RolesStartApart,
         Planted::RolesOutliveJob,
+        Planted::GpuQuotaIgnored,
+        Planted::MaxTimeLimitIgnored,
+        Planted::BudgetIgnored,
+        Planted::ReservedNodesShared,
     ];
     let mut unnoticed = Vec::new();
     for bug in bugs {

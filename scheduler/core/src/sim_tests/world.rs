@@ -61,7 +61,11 @@ fn policy(variant: u64) -> Policy {
         policy.demotions = vec![Demotion { from: 3, to: 1, after_ms: 4_000 }];
         policy.teams = [(
             "t".to_owned(),
-            Team { shares: 2, users: [("ann".to_owned(), 1), ("bob".to_owned(), 3)].into() },
+            Team {
+                shares: 2,
+                users: [("ann".to_owned(), 1), ("bob".to_owned(), 3)].into(),
+                ..Team::default()
+            },
         )]
         .into();
     }
@@ -90,6 +94,21 @@ fn policy(variant: u64) -> Policy {
     }
     policy
 }
+
+fn team_policy(variant: u64) -> Policy {
+    let members = if variant.is_multiple_of(7) { ["ann", "eve"] } else { ["ann", "bob"] };
+    let team = Team {
+        users: members.map(|user| (user.to_owned(), 1)).into(),
+        gpus: [("h100".to_owned(), GPUS), ("*".to_owned(), 3 * GPUS)].into(),
+        max_time_limit_ms: Some(MAX_TIME_LIMIT_MS),
+        // A world lasts only minutes, so a budget runs out by a change of the policy.
+        budget_gpu_hours: Some(variant % 4),
+        ..Team::default()
+    };
+    Policy { teams: [("t".to_owned(), team)].into(), ..policy(variant) }
+}
+
+const MAX_TIME_LIMIT_MS: u64 = 50_000;
 
 #[derive(Clone, Debug, PartialEq)]
 enum SimState {
@@ -140,6 +159,8 @@ pub(super) struct World {
     variant: u64,
     /// Whether jobs have roles, and share nodes and GPUs.
     has_roles: bool,
+    /// Whether the nodes have GPU models, and a team has limits and reservations.
+    has_teams: bool,
     planted: Option<Planted>,
     disk: BTreeMap<(u8, u64, String), Record>,
     nodes: BTreeMap<NodeId, SimNode>,
@@ -162,7 +183,8 @@ pub(super) type Check = Result<(), String>;
 
 impl World {
     pub(super) fn new(seed: u64, planted: Option<Planted>) -> Self {
-        let policy = policy(seed);
+        let has_teams = matches!(seed % 13, 1 | 5 | 8);
+        let policy = if has_teams { team_policy(seed) } else { policy(seed) };
         let mut core = Core::new(policy.clone());
         core.planted = planted;
         let nodes = (1..=NODES).map(|n| (NodeId(n), SimNode::default()));
@@ -172,6 +194,7 @@ impl World {
             core,
             policy,
             variant: seed,
+            has_teams,
             has_roles: matches!(seed % 11, 1 | 2 | 4 | 9),
             storage: matches!(seed % 7, 2 | 4).then(|| storage::Storage::new(seed)),
             planted,
@@ -419,6 +442,14 @@ impl World {
             slots: SLOTS,
             memory_bytes: 1 << 30,
             gpus: GPUS,
+            gpu_type: if self.has_teams && id.0 >= 4 {
+                "L4"
+            } else if self.has_teams {
+                "H100"
+            } else {
+                ""
+            }
+            .into(),
             place: Place { zone: place(id.0 / 4), spine: String::new(), leaf: place(id.0 / 2) },
             can_run_images: id != NODE_WITHOUT_RUNTIME,
             has_fencing: self.storage.is_some() && id != storage::NODE_WITHOUT_FENCING,
@@ -813,7 +844,7 @@ impl World {
                 let from = self.now.unix_ms + self.rng.random_range(0..8_000);
                 self.windows += 1;
                 let window = Maintenance {
-                    team: String::new(),
+                    team: if self.has_teams && !self.windows.is_multiple_of(4) { "t" } else { "" }.into(),
                     id: self.windows % 3,
                     nodes: [id, NodeId(1 + id.0 % NODES)].into(),
                     from_unix_ms: from,
@@ -834,7 +865,8 @@ impl World {
             _ => {
                 self.variant = self.rng.random_range(0..1_000);
                 self.see("changed policies");
-                self.step(Event::Configure(Box::new(policy(self.variant))), true)?;
+                let policy = if self.has_teams { team_policy(self.variant) } else { policy(self.variant) };
+                self.step(Event::Configure(Box::new(policy)), true)?;
             }
         }
         Ok(())
@@ -903,7 +935,16 @@ impl World {
         }
         // Some submits repeat an earlier key, as a client does that has seen no answer.
         let key = format!("k{}", self.rng.random_range(0..200));
+        let is_limited = self.has_teams && self.policy.team_of(&spec.user) == "t";
+        let next = JobId(self.core.next_job);
+        // Most gangs could not get a single model.
+        spec.hardware.is_mixed = self.has_teams;
+        spec.roles.iter_mut().for_each(|role| role.hardware.is_mixed = self.has_teams);
         let answer = self.step(Event::Submit { spec, key: key.clone() }, true)?;
+        let limit = self.core.job(next).map(|job| job.spec.time_limit_ms).filter(|_| is_limited);
+        if limit.is_some_and(|ms| !(1..=MAX_TIME_LIMIT_MS).contains(&ms)) {
+            return Err(format!("{next} exceeds the maximum time limit: {limit:?}"));
+        }
         if let Some(Answer::Job(id)) = answer {
             let known = *self.keys.entry(key.clone()).or_insert(id);
             if known != id && self.core.job(known).is_some() {

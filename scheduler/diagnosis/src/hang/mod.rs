@@ -261,7 +261,7 @@ impl Hangs {
             true => situation.has_waiters && situation.has_steps,
             false => has_worked || situation.blocked_since.is_some(),
         };
-        if !is_watched {
+        if !is_watched || context.settings.is_server {
             return;
         }
         let (idle_due, busy_due) = self.deadlines(&situation, context);

@@ -119,3 +119,13 @@ fn a_busy_helper_delays_a_restart_by_an_hour_and_then_by_twice_as_long() {
         job.train(50);
     }
 }
+
+#[test]
+fn a_role_that_waits_for_requests_has_no_hang() {
+    for is_server in [true, false] {
+        let cluster = &mut restartable(1).cluster;
+        (cluster.settings.is_interactive, cluster.settings.is_server) = (true, is_server);
+        cluster.run(MAX_DETECTION_MS, on_rank_0(Action::Sleep));
+        assert_eq!(cluster.incidents().is_empty(), is_server);
+    }
+}

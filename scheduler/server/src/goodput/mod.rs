@@ -1,18 +1,20 @@
 //! The driver of goodput accounting: a ledger for each training job, and an archive of removed jobs.
 
+mod idle;
 mod reports;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use reports::GoodputSum;
 
+use self::idle::{IdleGpus, IdleMeter};
 use firefly_metrics::{Sample, names};
 use firefly_proto::scheduler as wire;
 use firefly_types::JobId;
 use scheduler_core::{Attempt, Core, EndCause, Job, RankState, Stage, counted};
 use scheduler_diagnosis::goodput::{AttemptEnd, Entries, Ledger, Part, Resumption, Share, Totals};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// The ledgers of running attempts share one commit in this interval.
 const MIN_SAVE_INTERVAL_MS: u64 = 10_000;
@@ -27,6 +29,8 @@ pub(crate) struct JobGoodput {
     user: String,
     group: String,
     ledger: Ledger,
+    #[serde(default, skip_serializing_if = "IdleGpus::is_empty")]
+    idle: IdleGpus,
 }
 
 /// The known time of the removed jobs of one user, node group and day.
@@ -37,6 +41,8 @@ pub(crate) struct ArchivedGoodput {
     pub(crate) group: String,
     entries: Entries,
     lacks_probe: bool,
+    #[serde(default, skip_serializing_if = "IdleGpus::is_empty")]
+    idle: IdleGpus,
 }
 
 /// A change for the journal.
@@ -60,6 +66,7 @@ pub(crate) struct Goodput {
     archive: BTreeMap<(u32, String, String), ArchivedGoodput>,
     /// The time from which each changed ledger is due for saving.
     unsaved: HashMap<JobId, u64>,
+    idle_meters: HashMap<JobId, IdleMeter>,
     last_save: u64,
     updates: Vec<GoodputUpdate>,
     /// Since this scheduler became the leader.
@@ -96,8 +103,15 @@ impl Goodput {
         }
         let record = self.jobs.entry(job.id).or_insert_with(|| {
             let (user, group) = (job.spec.user.clone(), job.spec.group.clone());
-            Box::new(JobGoodput { job: job.id, user, group, ledger: Ledger::default() })
+            Box::new(JobGoodput {
+                job: job.id,
+                user,
+                group,
+                ledger: Ledger::default(),
+                idle: IdleGpus::default(),
+            })
         });
+        record.idle.charge_to(job.account());
         let (epoch, ledger) = (record.ledger.epoch(), &mut record.ledger);
         let current = job.attempts.iter().find(|attempt| attempt.epoch.0 == epoch);
         let has_ended = ledger.is_running() && current.is_none_or(|attempt| attempt.stage == Stage::Ended);
@@ -106,6 +120,7 @@ impl Goodput {
                 current.map(|attempt| (end_of(attempt), shares_of(attempt))).unwrap_or_default();
             ledger.end_attempt(end, incidents, shares, &mut self.totals);
             self.unsaved.remove(&job.id);
+            self.idle_meters.remove(&job.id);
         }
         for attempt in job.attempts.iter().filter(|attempt| attempt.epoch.0 > epoch) {
             if attempt.stage == Stage::Ended {
@@ -114,7 +129,7 @@ impl Goodput {
                 ledger.begin_attempt(attempt.epoch.0, attempt.started_unix_ms, shares_of(attempt), is_new);
             }
         }
-        if job.state.is_final() && !is_running && ledger.entries().is_empty() {
+        if job.state.is_final() && !is_running && ledger.entries().is_empty() && record.idle.is_empty() {
             self.job_removed(job.id);
         } else if has_ended {
             self.updates.push(GoodputUpdate::Job(record.clone()));
@@ -126,13 +141,14 @@ impl Goodput {
         let Some(record) = self.jobs.remove(&id) else { return };
         self.unsaved.remove(&id);
         self.updates.push(GoodputUpdate::RemoveJob(id));
-        let mut entries = record.ledger.entries().to_vec();
-        entries.sort_by_key(|entry| entry.day);
-        for entries in entries.chunk_by(|a, b| a.day == b.day) {
-            let (day, user, group) = (entries[0].day, record.user.clone(), record.group.clone());
+        self.idle_meters.remove(&id);
+        let entries = record.ledger.entries();
+        for day in BTreeSet::from_iter(entries.iter().map(|entry| entry.day).chain(record.idle.days())) {
+            let (user, group) = (record.user.clone(), record.group.clone());
             let archived = self.archive.entry((day, user.clone(), group.clone()));
             let archived = archived.or_insert(ArchivedGoodput { day, user, group, ..Default::default() });
-            entries.iter().for_each(|entry| archived.entries.add(entry));
+            entries.iter().filter(|entry| entry.day == day).for_each(|entry| archived.entries.add(entry));
+            archived.idle.merge(&record.idle, day);
             archived.lacks_probe |= record.ledger.lacks_probe();
             self.updates.push(GoodputUpdate::Archive(archived.clone()));
         }
@@ -146,9 +162,12 @@ impl Goodput {
         incidents: &[wire::Incident],
         now: u64,
     ) -> Option<String> {
-        let (attempt, ledger) = (job.attempt()?, &mut self.jobs.get_mut(&job.id)?.ledger);
+        let (attempt, JobGoodput { ledger, idle, .. }) = (job.attempt()?, &mut **self.jobs.get_mut(&job.id)?);
+        if ledger.is_running() && activity.gpu_percent.is_some() {
+            self.idle_meters.entry(job.id).or_default().observe(job, activity, now, idle);
+        }
         let resumption = ledger.observe(activity, incidents, || shares_of(attempt), now, &mut self.totals);
-        if ledger.is_running() && !ledger.entries().is_empty() {
+        if ledger.is_running() && !(ledger.entries().is_empty() && idle.is_empty()) {
             let interval =
                 (now.saturating_sub(attempt.started_unix_ms) / UNSAVED_DIVISOR).min(MAX_SAVE_INTERVAL_MS);
             self.unsaved.entry(job.id).or_insert(now + interval.saturating_sub(MIN_SAVE_INTERVAL_MS));

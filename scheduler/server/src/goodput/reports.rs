@@ -26,8 +26,9 @@ impl GoodputSum {
         .unwrap_or_default();
         let mut known = Totals::default();
         entries.iter().filter(|entry| entry.day == charge.day).for_each(|entry| known.add(entry));
-        self.totals.slots.merge(&known.slots.completed(charge.used.slot_ms));
-        self.totals.gpus.merge(&known.gpus.completed(charge.used.gpu_ms));
+        // Goodput is not recorded by account or GPU type, so each charge gets its proportion.
+        self.totals.slots.merge(&known.slots.completed(charge.total.slot_ms).completed(charge.used.slot_ms));
+        self.totals.gpus.merge(&known.gpus.completed(charge.total.gpu_ms).completed(charge.used.gpu_ms));
         self.lacks_probe |= lacks_probe;
     }
 
@@ -65,15 +66,23 @@ impl Goodput {
         self.jobs.get(&job.id).map(|record| &record.ledger)
     }
 
+    /// The part of a charge's GPU time that was measured as idle.
+    pub(crate) fn idle_gpu_ms(&self, charge: &Charge<'_>) -> u64 {
+        let idle = match charge.job {
+            Some(id) => self.jobs.get(&id).map(|job| &job.idle),
+            None => {
+                self.archive.get(&(charge.day, charge.user.into(), charge.group.into())).map(|it| &it.idle)
+            }
+        };
+        idle.map_or(0, |idle| idle.of(charge))
+    }
+
     /// Sets the goodput of `summary`, which stands for `jobs` and has the attempts of the first.
     pub(crate) fn annotate(&self, summary: &mut wire::Job, jobs: &[&Job], now: u64) {
         let Some(newest) = jobs.iter().find_map(|job| job.attempt()) else { return };
         let mut sum = GoodputSum::default();
         for job in jobs {
-            let (user, group) = (&job.spec.user, &job.spec.group);
-            for (day, used) in job.held_by(now).iter() {
-                sum.add(self, &Charge { day, user, group, job: Some(job.id), used });
-            }
+            job.charges(now).for_each(|charge| sum.add(self, &charge));
         }
         let started = jobs.iter().filter(|job| job.attempt().is_some());
         let mut repeated_steps = started.map(|job| self.ledger(job)?.repeated_steps());

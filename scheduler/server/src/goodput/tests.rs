@@ -196,3 +196,33 @@ fn the_stored_format_stays_readable() {
         stored
     );
 }
+
+#[tokio::test]
+async fn idle_gpus_are_counted_singly_and_outlive_their_job() {
+    let idle_ms = |bench: &Bench| {
+        let charges = bench.core.charges(bench.now);
+        charges.map(|charge| bench.goodput.as_ref().unwrap().idle_gpu_ms(&charge)).sum::<u64>()
+    };
+    let mut bench = Bench::new().await;
+    bench.submit().await;
+    bench.train(20).await;
+    for (uptime_ms, gpu_percent) in [(1_000, None), (5_000, Some(90)), (15_000, Some(90))] {
+        let activity = wire::RankActivity {
+            epoch: 1,
+            uptime_ms,
+            gpu_percent,
+            idle_gpu_permille: 500,
+            ..Default::default()
+        };
+        let job = bench.core.jobs().last().unwrap();
+        bench.goodput.as_mut().unwrap().observe(job, &activity, &[], bench.now.unix_ms);
+    }
+    assert_eq!(idle_ms(&bench), 10_000, "one of two GPUs, between the two measurements");
+    for _ in 0..2 {
+        bench.finish().await;
+        bench.submit().await;
+    }
+    let bench = Bench::start(bench.kv, bench.now, true).await;
+    assert!(bench.core.job(JobId(1)).is_none());
+    assert_eq!(idle_ms(&bench), 10_000);
+}

@@ -57,7 +57,8 @@ fn find_unlimited(message: &str, messages: &BTreeMap<String, Vec<Field>>, missin
     let limited = TABLE.iter().find(|(name, _)| *name == message).map_or(&[][..], |(_, fields)| fields);
     let mut can_grow = matches!(message, "string" | "bytes");
     for field in messages.get(message).into_iter().flatten() {
-        if find_unlimited(&field.kind, messages, missing) || field.is_list {
+        // A job's roles are jobs themselves.
+        if field.kind == message || find_unlimited(&field.kind, messages, missing) || field.is_list {
             can_grow = true;
             missing.extend((!limited.contains(&&*field.name)).then(|| format!("{message}.{}", field.name)));
         }

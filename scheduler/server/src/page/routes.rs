@@ -370,6 +370,8 @@ async fn accounts(session: WebSession, query: RawQuery) -> Answer {
         by_user: by == "user",
         by_group: by == "group",
         by_job: by == "job",
+        by_account: by == "account",
+        by_gpu_type: by == "gpu-type",
         ..wire::AccountsRequest::default()
     };
     let reply = session.site.service.accounts(session.ask("Accounts", request)?).await?.into_inner();

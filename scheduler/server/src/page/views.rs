@@ -214,16 +214,37 @@ pub(super) fn accounts(mut accounts: Vec<wire::Account>, by: &str, days: u32) ->
         _ => accounts.sort_by_key(|a| std::cmp::Reverse((a.gpu_ms, a.core_ms, a.slot_ms))),
     }
     let sum = |of: fn(&wire::Account) -> u64| accounts.iter().map(of).sum::<u64>();
-    let all = json!([sum(|a| a.gpu_ms), sum(|a| a.core_ms), sum(|a| a.slot_ms), sum(|a| a.node_ms)]);
+    let (idle, cost) = (sum(|a| a.idle_gpu_ms), accounts.iter().map(|a| a.cost).sum::<Option<f64>>());
+    let all = json!([
+        sum(|a| a.gpu_ms),
+        sum(|a| a.core_ms),
+        sum(|a| a.slot_ms),
+        sum(|a| a.node_ms),
+        null,
+        idle,
+        cost
+    ]);
     let line = |a: &wire::Account| {
         let (key, name) = match by {
             "day" => (a.day.to_string(), String::new()),
             "group" => (a.group.clone(), String::new()),
+            "account" => (a.account.clone(), String::new()),
+            "gpu-type" => (a.gpu_type.clone(), String::new()),
             "job" if a.job_id == 0 => (String::new(), "jobs that are no longer kept".into()),
             "job" => (JobId(a.job_id).to_string(), a.job_name.clone()),
             _ => (a.user.clone(), String::new()),
         };
-        json!([key, name, a.gpu_ms, a.core_ms, a.slot_ms, a.node_ms, goodput::of_account(a)])
+        json!([
+            key,
+            name,
+            a.gpu_ms,
+            a.core_ms,
+            a.slot_ms,
+            a.node_ms,
+            goodput::of_account(a),
+            a.idle_gpu_ms,
+            a.cost
+        ])
     };
     // The totals include the omitted rows.
     let lines: Vec<Value> = accounts.iter().take(4 * PAGE_ROWS).map(line).collect();
