@@ -130,7 +130,6 @@ impl Core {
         } else {
             self.ledger.charge(Owner::of(job), job.held(&self.policy));
         }
-        let has_gpu_quotas = self.policy.gpu_quotas(&job.team).is_some();
         if zones.len() > 1 {
             self.crossing.insert(id);
             reached!(self, "jobs across zones");
@@ -141,10 +140,6 @@ impl Core {
         self.active.insert(id);
         self.watch_growth(id);
         self.watch_budget(id, now);
-        // A head of the same team may now be over the quota, and must then give up its turn.
-        if has_gpu_quotas {
-            self.wake_all();
-        }
         // After the nodes were taken: those that were held for it never look free to others.
         self.drop_reservations(|(_, r)| r.job == id);
         self.drop_claim(id);

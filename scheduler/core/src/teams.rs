@@ -83,7 +83,9 @@ impl Core {
         let members = self.policy.teams.iter();
         let teams = BTreeMap::from_iter(members.flat_map(|(name, t)| t.users.keys().map(move |u| (u, name))));
         let team = |job: &Job| teams.get(&job.spec.user).map_or("", |name| name.as_str());
-        let moved = self.jobs.values().filter(|job| !job.state.is_final() && job.team != team(job));
+        // A finished job can still hold a lost node, which counts against the same quotas as its user's other jobs.
+        let is_live = |job: &Job| !job.state.is_final() || self.active.contains(&job.id);
+        let moved = self.jobs.values().filter(|job| is_live(job) && job.team != team(job));
         let changed = Vec::from_iter(moved.map(|job| job.id));
         for id in &changed {
             let Some(job) = self.jobs.get_mut(id) else { continue };
