@@ -28,6 +28,8 @@ _POLL_SECONDS = 1.0
 _RETRY_SECONDS = 30.0
 # The job that deletes the links must run where their path is valid.
 _LOCATION_OPTIONS = ("group", "image", "mount", "constraint", "on")
+# Several objects may watch one directory. Linking has its own lock, so that a scheduler outage never delays the trainer.
+_linking, _submitting = threading.Lock(), threading.Lock()
 
 
 class CheckpointJobs:
@@ -50,8 +52,7 @@ class CheckpointJobs:
         self._watched: dict[Path, Callable[[], None]] = {}
         self._seen: set[Path] = set()
         self._unsubmitted: list[Path] = []
-        # Linking has its own lock, so that a scheduler outage never delays the trainer.
-        self._linking, self._submitting = threading.Lock(), threading.Lock()
+        self._handled: set[Path] = set()
         self._pid = 0
 
     def callback(self) -> Any:
@@ -77,7 +78,7 @@ class CheckpointJobs:
 
     def _hold_all(self, folder: Path, pattern: str, is_complete: Callable[[Path], bool]) -> None:
         """It raises no error, because the other ranks would wait for this one."""
-        with self._linking:
+        with _linking:
             if not self._pid:
                 self._pid = os.getpid()
                 threading.Thread(target=self._run, name="checkpoint jobs", daemon=True).start()
@@ -90,8 +91,9 @@ class CheckpointJobs:
             except OSError as error:
                 get_logger("firefly").error("cannot keep a checkpoint in %s for its job: %s", held, error)
             # These include the links of an earlier attempt, whose checkpoint may be gone.
-            unsubmitted = (path for path in held.glob("*") if not path.suffix and not _record(path).exists())
-            self._unsubmitted += sorted(set(unsubmitted) - set(self._unsubmitted), key=_step)
+            new = {path for path in held.glob("*") if not path.suffix} - self._handled
+            self._handled |= new
+            self._unsubmitted += sorted(new, key=_step)
 
     def _run(self) -> None:
         while True:
@@ -106,7 +108,7 @@ class CheckpointJobs:
     def _submit_all(self) -> bool:
         for watched in list(self._watched.items()):
             self._watch(*watched)
-        with self._submitting:
+        with _submitting:
             while self._unsubmitted:
                 held = self._unsubmitted[0]
                 try:
@@ -115,25 +117,37 @@ class CheckpointJobs:
                     message = "cannot submit the job for %s: %s; it is kept, and a later attempt or run tries again"
                     get_logger("firefly").error(message, held, error)
                     return False
-                with self._linking:
+                with _linking:
                     self._unsubmitted.remove(held)
         return True
 
     def _submit(self, held: Path) -> None:
         """Each step can be repeated, because the trainer may be killed after any of them."""
+        if _record(held).exists():
+            # The job that deletes the links may have been stopped.
+            found = _find(_record(held).read_text().strip())
+            if found is None or found["state"] in ("succeeded", "failed", "stopped"):
+                shutil.rmtree(held, ignore_errors=True)
+            return
         name = f"{self._name}-{held.name.rpartition('-')[0]}-{_digest(str(held))}"
-        try:
-            job = Job(Job(name).status()["job"])
-        except JobError as error:
-            if "no job" not in str(error):
-                raise
-            command = [word.replace(_PLACEHOLDER, str(held)) for word in self._command]
-            job = submit(command, name=name, **self._options)
+        command = [word.replace(_PLACEHOLDER, str(held)) for word in self._command]
+        job = Job(found["job"]) if (found := _find(name)) else submit(command, name=name, **self._options)
         location = {key: value for key, value in self._options.items() if key in _LOCATION_OPTIONS}
         remove = ["rm", "-rf", "--", held]
         submit(remove, name=f"release-{name}", after=f"{job}:end", output=os.devnull, workdir="/", **location)
-        _record(held).write_text(f"{job}\n")
+        held.with_suffix(".new").write_text(f"{job}\n")
+        held.with_suffix(".new").rename(_record(held))
         get_logger("firefly").info("submitted %s (%s) for %s", job, name, held)
+
+
+def _find(job: str) -> dict[str, Any] | None:
+    """Returns the status of a job, or None if the scheduler has no such job."""
+    try:
+        return Job(job).status()
+    except JobError as error:
+        if "no job" not in str(error):
+            raise
+        return None
 
 
 def _digest(value: object) -> str:

@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -73,8 +74,8 @@ def evaluations(name):
     return [Job(job["job"]) for job in jobs if job["name"].startswith(f"{name}-")]
 
 
-def released(directory):
-    for job in evaluations("release"):
+def released(directory, name):
+    for job in evaluations(f"release-{name}"):
         job.wait()
     return all(path.suffix == ".job" for path in directory.glob("_held/*/*"))
 
@@ -109,7 +110,27 @@ def test_each_checkpoint_gets_one_job_and_outlasts_its_retention(tmp_path):
     state = {"x": torch.zeros(1)}
     steps = [(Checkpoints(copy).load(state), state["x"].item()) for copy in sorted(tmp_path.glob("copies/*"))]
     assert steps == [(step, step) for step in range(1, 6)]
-    assert released(tmp_path / "run")
+    assert released(tmp_path / "run", "kept")
+
+
+def test_two_objects_submit_one_job_and_a_later_run_deletes_abandoned_links(tmp_path):
+    (tmp_path / "step-1.1").mkdir()
+    (tmp_path / "step-1.1/weights").touch()
+
+    def run(count):
+        watchers = [CheckpointJobs(["ls", "{checkpoint}"], name="twice", hold=True) for _ in range(count)]
+        for each in watchers:
+            each._watch(tmp_path, lambda: None)
+        with ThreadPoolExecutor() as pool:
+            assert all(pool.map(CheckpointJobs._submit_all, watchers))
+        return list(tmp_path.glob("_held/**/weights"))
+
+    assert run(2)
+    [job] = evaluations("twice")
+    Job(f"release-{job.status()['name']}").stop()
+    assert run(1)
+    job.stop()
+    assert not run(1)
 
 
 @pytest.mark.slow
@@ -132,7 +153,7 @@ def test_a_refused_job_keeps_its_checkpoint_for_the_next_run(tmp_path, caplog):
     run()
     [job] = evaluations("later")
     job.wait()
-    assert released(tmp_path)
+    assert released(tmp_path, "later")
 
 
 TRANSFORMERS_TRAINER = """
@@ -155,4 +176,4 @@ def test_checkpoints_of_transformers_outlast_their_rotation(tmp_path):
     assert [path.name for path in tmp_path.glob("out/checkpoint-*")] == ["checkpoint-3"]
     subprocess.run(["ff", "job", "resume", gate.id], check=True)
     assert len([job.wait() for job in evaluations("hf")]) == 3
-    assert released(tmp_path / "out")
+    assert released(tmp_path / "out", "hf")

@@ -9,6 +9,7 @@ use crate::comm::Config;
 use crate::cores;
 use crate::engine::{Engine, Names, Watch};
 use crate::environment;
+use crate::error::SECRET_ADVICE;
 use crate::fork;
 use crate::group::Parts;
 use crate::local::{self, LocalPeer};
@@ -42,9 +43,6 @@ const DIALLERS: usize = 8;
 /// How often a rank that waits to be dialled looks whether the group cannot be formed any more.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 const HELLO_MAGIC: [u8; 8] = *b"ffrhelo1";
-/// The next step for ranks whose secrets differ.
-pub(crate) const SECRET_ADVICE: &str =
-    "run all ranks in jobs of one user on one cluster, or give them the same FIREFLY_REDUCE_SECRET";
 
 /// What a rank tells the others about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,7 +106,8 @@ fn default_address(master: Option<&str>) -> IpAddr {
         Some(socket.local_addr().ok()?.ip())
     };
     let targets = (master, 9).to_socket_addrs().into_iter().flatten();
-    let routes: Vec<IpAddr> = targets.filter_map(route).filter(environment::is_of_family).collect();
+    let nccl = crate::nccl_settings::NcclSettings::read();
+    let routes = Vec::from_iter(targets.filter_map(route).filter(|ip| environment::is_of_family(&nccl, ip)));
     if let Some(ip) = routes.iter().find(|ip| !ip.is_loopback()) {
         return *ip;
     }

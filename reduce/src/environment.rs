@@ -31,7 +31,7 @@ pub fn bind_address_from_env() -> Result<Option<String>, ReduceError> {
         // Gloo takes whole names.
         let pattern = if name == "GLOO_SOCKET_IFNAME" { format!("={given}") } else { given.clone() };
         let addresses = addresses()?;
-        return match choose(&pattern, addresses.iter().filter(|a| is_of_family(&a.ip))) {
+        return match choose(&pattern, addresses.iter().filter(|a| is_of_family(&nccl, &a.ip))) {
             Some(address) => Ok(Some(address.ip.to_string())),
             None => {
                 let mut there: Vec<String> =
@@ -49,8 +49,8 @@ pub fn bind_address_from_env() -> Result<Option<String>, ReduceError> {
 }
 
 /// Whether `NCCL_SOCKET_FAMILY` allows an address.
-pub(crate) fn is_of_family(ip: &IpAddr) -> bool {
-    match NcclSettings::read().text("NCCL_SOCKET_FAMILY") {
+pub(crate) fn is_of_family(nccl: &NcclSettings, ip: &IpAddr) -> bool {
+    match nccl.text("NCCL_SOCKET_FAMILY") {
         Some("AF_INET") => ip.is_ipv4(),
         Some("AF_INET6") => ip.is_ipv6(),
         _ => true,
@@ -69,8 +69,8 @@ pub(crate) fn first_outside(prefers_infiniband: bool) -> Option<IpAddr> {
         let state = std::fs::read_to_string(format!("/sys/class/net/{}/carrier", address.interface));
         !state.is_ok_and(|state| state.trim() == "0")
     };
-    let mut usable = addresses().ok()?;
-    usable.retain(|address| is_of_family(&address.ip) && has_carrier(address));
+    let (mut usable, nccl) = (addresses().ok()?, NcclSettings::read());
+    usable.retain(|address| is_of_family(&nccl, &address.ip) && has_carrier(address));
     Some(choose_default(&usable, prefers_infiniband)?.ip)
 }
 

@@ -3,6 +3,10 @@
 
 use firefly_types::ErrorKind;
 
+/// The next step for ranks whose secrets differ.
+pub(crate) const SECRET_ADVICE: &str =
+    "run all ranks in jobs of one user on one cluster, or give them the same FIREFLY_REDUCE_SECRET";
+
 /// Why a group could not be formed, an operation was refused, or a group broke.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]

@@ -4,7 +4,7 @@
 //! Frames (little-endian): a request is `op u8, timeout ms u64, key length u16, value length u32,
 //! key, value`; an answer is `status u8, value length u32, value`.
 
-use crate::bootstrap::SECRET_ADVICE;
+use crate::error::SECRET_ADVICE;
 use crate::fork::{self, Guarded};
 use crate::store::{MemoryStore, Store, StoreError};
 use firefly_types::lock;

@@ -100,7 +100,7 @@ async function steering(page, run, address) {
   await page.getByLabel("Reason").fill("not urgent");
   await Promise.all([page.waitForResponse(/priority$/), page.keyboard.press("Enter")]);
   assert.deepEqual([run.json("job", "status", job).priority, run.json("audit", job)[0].detail], [7, "7: not urgent"]);
-  const blocker = run("job", "submit", "-n", "2", "--", "sleep", "600");
+  const blocker = run("job", "submit", "-n", "2", "--exclusive", "--", "sleep", "600");
   await click("Resume", "pending");
   await click("Hold", "held");
   run("job", "stop", "--wait", job, blocker);

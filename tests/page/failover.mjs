@@ -8,7 +8,7 @@ import { rows } from "./shown.mjs";
 /** Runs on a cluster with three schedulers. `open` makes a page in a new context with these options. */
 export async function failover(open, run, state) {
   const token = run("token", "create", "root", "--role", "admin");
-  const submit = (name, script) => run("job", "submit", "-n", "2", "-t", "1h", "--name", name, "--", "sh", "-c", script);
+  const submit = (name, script) => run("job", "submit", "-n", "2", "--exclusive", "-t", "1h", "--name", name, "--", "sh", "-c", script);
   submit("ticks", '[ "$RANK" = 0 ] || exec sleep 3600; i=0; while sleep 0.2; do i=$((i+1)); echo tick $i; done');
   for (const name of ["A", "B", "C"]) submit(name, "true");
   run("job", "priority", "C", "--rank=-1");

@@ -10,7 +10,7 @@ export async function order(page, run, state) {
   const address = new URL(page.url()).origin;
   const bob = run.as(run("token", "create", "bob", "--uid", `${process.getuid()}:${process.getgid()}`));
   const release = join(state, "release");
-  const submit = (user, name, script) => user("job", "submit", "-n", "2", "-t", "10m", "--name", name, "--", "sh", "-c", script);
+  const submit = (user, name, script) => user("job", "submit", "-n", "2", "--exclusive", "-t", "10m", "--name", name, "--", "sh", "-c", script);
   run("job", "wait", "--running", submit(run, "blocker", `until [ -e ${release} ]; do sleep 0.1; done`));
   const ids = Object.fromEntries([[run, "A"], [bob, "X"], [run, "B"], [run, "C"], [bob, "Y"]].map(([user, name]) => [name, submit(user, name, "true")]));
 

@@ -161,7 +161,7 @@ async function lists(page, run, visit, submit) {
 }
 
 async function queue(page, run, visit, submit) {
-  const gang = (name, ...args) => submit(name, "-n", "2", ...args, "--", "sleep", "600");
+  const gang = (name, ...args) => submit(name, "-n", "2", "--exclusive", ...args, "--", "sleep", "600");
   const jobs = [gang("holder", "-t", "150m"), gang("next", "-t", "1h"), gang("unlimited"), gang("last")];
   await visit("/queue");
   const row = (name) => page.getByRole("row").filter({ has: page.getByRole("link", { name, exact: true }) });

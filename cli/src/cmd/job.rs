@@ -20,7 +20,7 @@ use anyhow::{Context as _, Result, bail};
 use firefly_context::{Authenticated, Context, Global, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{
-    GetJobRequest, Job, JobSpec, LogsRequest, PolicyRequest, UpdateJobRequest, WhyReply,
+    GetJobRequest, Job, JobSpec, ListNodesRequest, LogsRequest, PolicyRequest, UpdateJobRequest, WhyReply,
 };
 use firefly_types::{JobId, NodeId, Span};
 use scheduler_client::{Nodes, Printer, SpecArgs, label, state_word, to_json, why};
@@ -375,6 +375,10 @@ fn why_json(job: &str, reply: &WhyReply) -> serde_json::Value {
 fn check_policy(path: &Path, json: bool) -> Result<()> {
     let text = firefly_context::input::read_toml(path)?;
     let policy = scheduler_server::parse_policy(path, &text).map_err(anyhow::Error::msg)?;
+    // A file for the simulator has only the policy.
+    if text.parse::<toml::Table>()?.contains_key("cluster_id") {
+        firefly_node::NodeConfig::load(path)?;
+    }
     if json {
         println!("{}", serde_json::to_string_pretty(&policy.resolved())?);
     } else {
@@ -388,6 +392,15 @@ async fn policy(scheduler: &mut SchedulerClient<Authenticated>, reload: bool, js
     let policy: scheduler_server::Policy =
         firefly_types::migrate::policy(&mut serde_json::Deserializer::from_str(&reply.policy))
             .context("cannot parse the scheduler's policy: use the same release of ff as the scheduler")?;
+    if reload {
+        let nodes =
+            scheduler.list_nodes(ListNodesRequest {}).await.map_err(|s| sentence(&s))?.into_inner().nodes;
+        for name in policy.unknown_gpu_types(&Vec::from_iter(nodes.iter().map(|node| &*node.gpu_type))) {
+            eprintln!(
+                "warning: no node has the GPU type {name:?} of a quota or price: compare it with `ff node ls`"
+            );
+        }
+    }
     if json {
         println!("{}", serde_json::to_string_pretty(&policy)?);
         return Ok(());

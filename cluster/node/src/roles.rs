@@ -180,6 +180,8 @@ impl Node {
         });
         config.policy = section.policy;
         config.policy_file = Some(file.to_owned());
+        config.check_file =
+            |file| crate::NodeConfig::load(file).map(drop).map_err(|error| format!("{error:#}"));
         config.event_log_bytes = section.event_log.map_or(config.event_log_bytes, |size| size.0);
         config.log_bytes_per_job = section.log_per_job.map_or(config.log_bytes_per_job, |size| size.0);
         config.log_bytes_per_user = section.log_per_user.map_or(config.log_bytes_per_user, |size| size.0);

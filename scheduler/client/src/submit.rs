@@ -335,7 +335,8 @@ async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
         };
         match reply {
             Ok(reply) => return Ok(accepted(reply.get_ref())),
-            Err(status) if has_new_fields && status.code() == tonic::Code::Unimplemented => {
+            // The scheduler's own refusals have a message, but the reply to an unknown method has none.
+            Err(status) if status.code() == tonic::Code::Unimplemented && status.message().is_empty() => {
                 bail!(
                     "cannot submit a job with roles, a share of a GPU or a reservation: the scheduler is too old; upgrade it"
                 )

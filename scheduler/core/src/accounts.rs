@@ -3,8 +3,8 @@
 //! A job's record carries its own account. When the job is no longer kept, its account moves to that of
 //! its user, group and day in the same transaction, so that nothing is counted twice or lost.
 
-use crate::amount::Usage;
-use crate::event::{AccountPart, AccountRecord};
+use crate::amount::{AccountPart, Usage};
+use crate::event::AccountRecord;
 use crate::job::{Job, Seat};
 use crate::state::{AccountKey, Core};
 use crate::time::Now;
@@ -51,6 +51,22 @@ impl Job {
         if self.team.is_empty() { self.spec.account_label() } else { &self.team }
     }
 
+    /// Whether it has used anything before its team changed, and charged that to this account.
+    pub fn had_account(&self, account: &str) -> bool {
+        self.past_accounts.iter().any(|(_, part)| part.account == account)
+    }
+
+    /// Charges what it uses from now on to another team.
+    pub(crate) fn change_team(&mut self, team: &str, now_unix_ms: u64) {
+        if self.team != team {
+            let part = |Charge { day, account, gpu_type, used, .. }: Charge<'_>| {
+                (day, AccountPart { account: account.into(), gpu_type: gpu_type.into(), used })
+            };
+            self.past_accounts = self.charges(now_unix_ms).map(part).collect();
+            team.clone_into(&mut self.team);
+        }
+    }
+
     /// The seats that it holds, each with its GPU model.
     pub(crate) fn open_seats(&self) -> impl Iterator<Item = (&Seat, &str)> {
         self.attempt().into_iter().flat_map(|attempt| {
@@ -75,8 +91,22 @@ impl Job {
         days.0.into_iter().flat_map(move |(day, used)| {
             let parts =
                 by_type.iter().filter_map(|(model, days)| Some((account, *model, *days.0.get(&day)?)));
-            Charge { day, user, group, job: Some(self.id), account, gpu_type: "", used, total: used }
-                .split(parts)
+            let all =
+                Charge { day, user, group, job: Some(self.id), account, gpu_type: "", used, total: used };
+            let mut lines = all.split(parts);
+            for (_, past) in
+                self.past_accounts.iter().filter(|(d, past)| *d == day && past.account != account)
+            {
+                let Some(line) = lines.iter_mut().find(|line| line.gpu_type == past.gpu_type) else {
+                    continue;
+                };
+                let rest = line.used.without(&past.used);
+                let moved = Charge { account: &past.account, used: line.used.without(&rest), ..*line };
+                line.used = rest;
+                lines.push(moved);
+            }
+            lines.retain(|line| line.used != Usage::default());
+            lines
         })
     }
 }
@@ -95,9 +125,10 @@ impl Core {
             let parts = parts.iter().map(|part| (&*part.account, &*part.gpu_type, part.used));
             Charge { day, user, group, job: None, account: "", gpu_type: "", used, total: used }.split(parts)
         });
-        let kept = self.jobs.values().filter(move |job| is_wanted(job.account()));
-        gone.filter(move |charge| is_wanted(charge.account))
-            .chain(kept.flat_map(move |job| job.charges(now.unix_ms)))
+        let kept =
+            self.jobs.values().filter(move |job| is_wanted(job.account()) || !job.past_accounts.is_empty());
+        gone.chain(kept.flat_map(move |job| job.charges(now.unix_ms)))
+            .filter(move |charge| is_wanted(charge.account))
     }
 
     /// A job is no longer kept: what it used moves to the accounts. Returns those that changed.

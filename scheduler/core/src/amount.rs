@@ -129,6 +129,14 @@ pub struct Usage {
     pub slot_ms: u64,
 }
 
+/// The usage of one account on one GPU type.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AccountPart {
+    pub account: String,
+    pub gpu_type: String,
+    pub used: Usage,
+}
+
 impl Usage {
     /// `amount` (of a whole node or of a shared one) held for `ms`.
     pub fn of(amount: &Amount, whole: bool, ms: u64) -> Self {

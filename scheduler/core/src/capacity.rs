@@ -163,7 +163,8 @@ impl Capacity {
                 let less = n.free.fits(&o.free) && n.idle <= o.idle && !broken_into;
                 // Whoever waited for it and got all of it leaves nothing to others.
                 let gone = !n.idle && n.free == Amount::default();
-                o.pool == n.pool && less && (n.kept >= o.kept || gone)
+                // A waiting gang cannot plan with a node until its stray ranks are gone.
+                o.pool == n.pool && less && (n.kept >= o.kept || gone) && n.strays >= o.strays
             }
         };
         self.generation += u64::from(!worse);

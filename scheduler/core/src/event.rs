@@ -1,6 +1,6 @@
 //! What the core is told, and what it answers.
 
-use crate::amount::Usage;
+use crate::amount::{AccountPart, Usage};
 use crate::fault_actions::Observation;
 use crate::job::{EndCause, Exit, Job};
 use crate::job_update::JobUpdate;
@@ -253,14 +253,6 @@ pub struct AccountRecord {
     /// The parts of `used` whose account or GPU type is known. Release 0.5.0 drops them and keeps the total.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<AccountPart>,
-}
-
-/// The usage of one account on one GPU type.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AccountPart {
-    pub account: String,
-    pub gpu_type: String,
-    pub used: Usage,
 }
 
 /// What a node shall do. Every order can be repeated without harm.

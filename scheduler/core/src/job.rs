@@ -1,6 +1,6 @@
 //! Jobs, their attempts and the ranks of those.
 
-use crate::amount::{Amount, Usage};
+use crate::amount::{AccountPart, Amount, Usage};
 use crate::days::Days;
 use crate::fault_actions::RepeatedFailure;
 use crate::rank_key::RankKey;
@@ -93,6 +93,9 @@ pub struct Job {
     /// The team of its user. Empty: the user has none.
     #[serde(default, skip_serializing_if = "is_default")]
     pub team: String,
+    /// What it had used on each day when its team last changed. That stays with the accounts of that time.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub past_accounts: Vec<(u32, AccountPart)>,
     /// Milliseconds that user code has run, over all ended attempts.
     pub ran_ms: u64,
     /// Node-milliseconds that an elastic job has had in these beyond its smallest number of nodes.
@@ -211,6 +214,7 @@ impl Job {
             days: Days::default(),
             days_by_gpu_type: BTreeMap::new(),
             team: String::new(),
+            past_accounts: Vec::new(),
             ran_ms: 0,
             extra_node_ms: 0,
             waiting_unix_ms: 0,

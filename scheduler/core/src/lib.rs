@@ -257,12 +257,11 @@ mod unit_tests;
 mod why_tests;
 
 pub use accounts::{Charge, MAX_ACCOUNT_PARTS};
-pub use amount::{Amount, Usage, WHOLE_GPU};
+pub use amount::{AccountPart, Amount, Usage, WHOLE_GPU};
 pub use array::Numbers;
 pub use days::Days;
 pub use event::{
-    AccountPart, AccountRecord, Answer, Decision, Event, Fault, Maintenance, Order, RankReport, Record,
-    Reported,
+    AccountRecord, Answer, Decision, Event, Fault, Maintenance, Order, RankReport, Record, Reported,
 };
 pub use fault_actions::{
     HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction, NODE_LOSS_ACTIONS, NodeLossAction,

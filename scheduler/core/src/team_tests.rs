@@ -124,6 +124,35 @@ fn a_new_policy_counts_the_running_jobs_of_new_members() {
 }
 
 #[test]
+fn usage_stays_with_the_team_that_had_the_job() {
+    let mut b = lab(&["H100"], |_| {});
+    let job = b.start_job(gpus("ann", 1, ""));
+    for (seconds, from, to) in [(10, "vision", "nlp"), (20, "nlp", "vision")] {
+        b.wait(seconds);
+        b.change_policy(|policy| policy.teams = [(to.into(), policy.teams[from].clone())].into());
+    }
+    b.wait(40);
+    let expected = [("nlp/H100".to_owned(), 20), ("vision/H100".to_owned(), 50)];
+    assert_eq!(b.gpu_seconds(), expected);
+    assert_eq!(b.core.charges_of(Some("nlp"), b.now).map(|charge| charge.used.gpu_ms).sum::<u64>(), 20_000);
+    let update = JobUpdate { labels: [("account".into(), "grant".into())].into(), ..JobUpdate::default() };
+    assert!(is_refused(&b.step(Event::Update { job, update: Box::new(update) })));
+    b.end(job, 0);
+    b.change_policy(|policy| policy.finished_retention_ms = 1);
+    b.wait(3_600);
+    assert_eq!((b.core.jobs().count(), b.gpu_seconds()), (0, expected.into()));
+}
+
+#[test]
+fn a_job_that_a_lowered_quota_excludes_says_so() {
+    let mut b = lab(&["H100"], |team| team.gpus = [("h100".into(), 4)].into());
+    b.start_job(gpus("ann", 4, ""));
+    let job = b.submit_spec(gpus("bob", 4, ""));
+    b.change_policy(|policy| policy.teams.get_mut("vision").unwrap().gpus = [("h100".into(), 2)].into());
+    b.assert_waits(job, Binding::Quota, "too many GPUs");
+}
+
+#[test]
 fn only_an_operator_exceeds_the_maximum_time_limit() {
     let mut b = lab(&["H100"], |team| team.max_time_limit_ms = Some(HOUR_MS));
     let too_long = JobSpec { time_limit_ms: HOUR_MS + 1, ..gpus("ann", 1, "") };
@@ -187,7 +216,7 @@ fn usage_keeps_its_account_and_gpu_type_when_the_job_and_the_team_are_gone() {
         labels: [("account".into(), account.into())].into(),
         ..gpus(user, 1, types)
     };
-    assert!(refusal(&mut b, charged("eve", "vision", "")).to_string().contains("not a member"));
+    assert!(refusal(&mut b, charged("eve", "Vision", "")).to_string().contains("not a member"));
     let mixed = JobSpec { nodes: 2, is_shared: true, ..charged("ann", "grant", "mixed-gpus") };
     let jobs = [mixed, charged("eve", "grant", "l4")].map(|spec| b.start_job(spec));
     b.wait(10);

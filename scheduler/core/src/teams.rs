@@ -1,9 +1,9 @@
 //! The rules of teams: membership, the maximum time limit, GPU quotas by type, and budgets.
 //!
-//! A job belongs to its user's team. Until the job ends, that follows the policy. Afterwards it is fixed, so that past
-//! usage keeps its account.
+//! A job belongs to its user's team. Until the job ends, that follows the policy. Past usage keeps its account.
 
 use crate::amount::WHOLE_GPU;
+use crate::hardware::is_model;
 use crate::job::{Job, JobState};
 use crate::node::NodeInfo;
 use crate::policy::{Policy, Team};
@@ -39,10 +39,17 @@ impl Policy {
         self.teams.get(self.team_of(user)).and_then(|team| team.max_time_limit_ms).or(self.max_time_limit_ms)
     }
 
+    /// The GPU types in quotas and prices that match none of these models, which suggests a typing error.
+    pub fn unknown_gpu_types(&self, models: &[&str]) -> BTreeSet<&String> {
+        let named = self.teams.values().flat_map(|team| team.gpus.keys()).chain(self.gpu_prices.keys());
+        named.filter(|name| *name != "*" && !models.iter().any(|model| is_model(name, model))).collect()
+    }
+
     /// Refuses the account of a team to anybody but its members. Other account names are free.
     pub(crate) fn check_account(&self, spec: &JobSpec) -> Result<(), Refusal> {
         let account = spec.account_label();
-        if self.teams.get(account).is_some_and(|team| !team.users.contains_key(&spec.user)) {
+        let is_named = |name: &String| name.eq_ignore_ascii_case(account);
+        if self.teams.keys().any(is_named) && !self.team_of(&spec.user).eq_ignore_ascii_case(account) {
             return Err(Refusal::Invalid(format!(
                 "cannot charge the job to the account {account:?}: {} is not a member of that team; omit the account, \
                  or ask an administrator",
@@ -89,7 +96,7 @@ impl Core {
         let changed = Vec::from_iter(moved.map(|job| job.id));
         for id in &changed {
             let Some(job) = self.jobs.get_mut(id) else { continue };
-            job.team = team(job).to_owned();
+            job.change_team(team(job), now.unix_ms);
             job.version += 1;
         }
         self.ledger = Ledger::default();
@@ -101,11 +108,11 @@ impl Core {
     }
 
     /// Gives a finished job that runs again its user's current team.
-    pub(crate) fn rejoin_team(&mut self, id: JobId) {
+    pub(crate) fn rejoin_team(&mut self, id: JobId, now: Now) {
         for role in self.jobs.get(&id).map(Job::role_ids).into_iter().flatten() {
             let Some(job) = self.jobs.get_mut(&role) else { continue };
             self.ledger.release(&Owner::of(job), job.entitled_held(&self.policy));
-            job.team = self.policy.team_of(&job.spec.user).to_owned();
+            job.change_team(self.policy.team_of(&job.spec.user), now.unix_ms);
             self.ledger.charge(Owner::of(job), job.entitled_held(&self.policy));
         }
     }

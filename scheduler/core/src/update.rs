@@ -40,7 +40,7 @@ impl Core {
                 return out.refuse(Refusal::NotNow(what));
             }
             self.note_reopened(id);
-            self.rejoin_team(id);
+            self.rejoin_team(id, now);
         }
         let Some(job) = self.jobs.get_mut(&id) else { return };
         out.answer = Some(Answer::Job(id));
@@ -178,6 +178,9 @@ impl Core {
         spec.validate()?;
         if update.labels.contains_key("account") {
             self.policy.check_account(&spec)?;
+            if !job.team.is_empty() && !job.team.eq_ignore_ascii_case(spec.account_label()) {
+                return refuse(&format!("the team {} pays for all jobs of {}", job.team, spec.user));
+            }
         }
         // A job from before a lower maximum may still shorten its limit.
         let is_shorter = (1..=job.spec.time_limit_ms).contains(&spec.time_limit_ms);

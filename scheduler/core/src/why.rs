@@ -456,7 +456,11 @@ impl Core {
 
     fn explain_gpu_quota(&self, job: &Job, lines: &mut Vec<String>) -> (Binding, Change, Option<Duration>) {
         let quotas = self.policy.teams.get(&job.team).into_iter().flat_map(|team| &team.gpus);
-        lines.push(format!("the job would exceed a GPU quota of the team {}", job.team));
+        let least = self.least_held_in(&job.team, &job.spec).by_type;
+        lines.push(match self.check_gpu_quota(&job.spec, least) {
+            Ok(()) => format!("the job would exceed a GPU quota of the team {}", job.team),
+            Err(refusal) => refusal.to_string(),
+        });
         for ((gpu_type, gpus), held) in quotas.zip(self.held_by_team(job.id, &job.team).0) {
             let (name, held) = (crate::teams::type_name(gpu_type), f64::from(held) / 1_000.0);
             lines.push(format!("the team's quota of {name} is {gpus}, and it holds {held}"));

@@ -4,7 +4,7 @@ use crate::actor::View;
 use crate::goodput::GoodputSum;
 use firefly_proto::scheduler as wire;
 use firefly_types::JobId;
-use scheduler_core::{HOUR_MS, Usage};
+use scheduler_core::{HOUR_MS, Job, Usage};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
@@ -17,7 +17,7 @@ struct Sum {
     lacks_price: bool,
 }
 
-/// The usage in the requested days. With `only`, that of these jobs.
+/// The usage in the requested days. With `only`, that of these jobs and their roles.
 pub(crate) fn report(
     request: &wire::AccountsRequest,
     only: Option<&[JobId]>,
@@ -26,10 +26,13 @@ pub(crate) fn report(
     let (core, policy) = (view.core, view.core.policy());
     let array = |job: JobId| core.job(job).map_or(job, |job| job.array_or_id());
     let account = Some(request.account.as_str()).filter(|name| !name.is_empty());
+    let is_among = |job: JobId, only: &[JobId]| {
+        [job, core.job(job).map_or(job, Job::main_role)].iter().any(|id| only.binary_search(id).is_ok())
+    };
     let charges = core.charges_of(account, view.now).filter(|c| {
         (request.from_day..=request.until_day).contains(&c.day)
             && (request.user.is_empty() || c.user == request.user)
-            && only.is_none_or(|only| c.job.is_some_and(|job| only.binary_search(&job).is_ok()))
+            && only.is_none_or(|only| c.job.is_some_and(|job| is_among(job, only)))
     });
     let (mut sums, mut prices) = (BTreeMap::<_, Sum>::new(), BTreeMap::new());
     for c in charges {

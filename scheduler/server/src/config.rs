@@ -22,6 +22,8 @@ pub struct SchedulerConfig {
     pub policy: Policy,
     /// The configuration file whose table `[scheduler.policy]` is read again on demand.
     pub policy_file: Option<PathBuf>,
+    /// Whether a server could start with that file. A table with a mistyped header would otherwise just be missing.
+    pub check_file: fn(&Path) -> Result<(), String>,
     /// A file that says in place of that table what it names; it need not exist.
     pub policy_over: Option<PathBuf>,
     /// Bytes of log that are kept of one job, over all its ranks and attempts; the oldest lines
@@ -53,6 +55,7 @@ impl SchedulerConfig {
             secret,
             policy: Policy::default(),
             policy_file: None,
+            check_file: |_| Ok(()),
             policy_over: None,
             log_bytes_per_job: 64 << 20,
             log_bytes_per_user: 10 << 30,

@@ -153,6 +153,7 @@ pub async fn serve_on(
         actor: handle.clone(),
         logs: logs.clone(),
         policy_file: config.policy_file.clone(),
+        check_file: config.check_file,
         policy_over: config.policy_over.clone(),
         numbering: tokio::sync::Mutex::default(),
         gate: gate.clone(),

@@ -53,6 +53,7 @@ pub(crate) struct Service {
     pub(crate) actor: Handle,
     pub(crate) logs: Arc<JobLogs>,
     pub(crate) policy_file: Option<PathBuf>,
+    pub(crate) check_file: fn(&std::path::Path) -> Result<(), String>,
     pub(crate) policy_over: Option<PathBuf>,
     /// Held while a maintenance window gets its number.
     pub(crate) numbering: tokio::sync::Mutex<()>,
@@ -869,8 +870,9 @@ impl Scheduler for Service {
                      configuration file";
                 convert::status(ErrorKind::Unsupported, what)
             })?;
-            let over = self.policy_over.clone();
-            let load = move || crate::config::load_policy(&path, over.as_deref());
+            let (over, check_file) = (self.policy_over.clone(), self.check_file);
+            let load =
+                move || check_file(&path).and_then(|()| crate::config::load_policy(&path, over.as_deref()));
             let read = tokio::task::spawn_blocking(load).await;
             let policy =
                 read.map_err(|e| convert::status(ErrorKind::Internal, e.to_string()))?.map_err(|e| {

@@ -156,6 +156,11 @@ fn nodes_are_drained_and_maintained_and_the_policy_is_reloaded() {
     std::fs::write(&path, format!("{before}\n[scheduler.policy]\nquantum = 1\n")).unwrap();
     cluster.ff(&["job", "policy", "--check", name]).fails(1, "quantum");
     cluster.ff(&["job", "policy", "--reload"]).fails(1, "policy is unchanged");
+    std::fs::write(&path, format!("{before}\n[scheduler.teams.vision]\n")).unwrap();
+    cluster.ff(&["job", "policy", "--check", name]).fails(1, "teams");
+    cluster.ff(&["job", "policy", "--reload"]).fails(1, "policy is unchanged");
+    std::fs::write(&path, format!("{before}\n[scheduler.policy]\ngpu_prices = {{ h10 = 1 }}\n")).unwrap();
+    assert!(cluster.ff(&["job", "policy", "--reload"]).err.contains("no node has the GPU type \"h10\""));
     std::fs::write(&path, format!("{before}\n[[scheduler.policy.quotas]]\nnodes = 0\ncores = 0\n[scheduler.policy.groups.a100]\nnodes = 4\n")).unwrap();
     cluster.ff(&["job", "policy", "--check", name]).ok();
     cluster.ff(&["job", "policy", "--reload"]).ok();
@@ -361,7 +366,7 @@ fn run_reports_why_it_waits_and_returns_the_programs_exit_code() {
     eventually("the job runs", || json(&cluster, &["job", "status", "first"])["state"] == "running");
     let errors = cluster.dir().join("errors");
     let mut waits = std::process::Command::new(firefly_tests::ff());
-    waits.env("FIREFLY_STATE", cluster.local.state()).args(["run", "-n", "2", "--", "true"]);
+    waits.env("FIREFLY_STATE", cluster.local.state()).args(["run", "-n", "2", "--exclusive", "--", "true"]);
     let mut waits = waits.stderr(std::fs::File::create(&errors).unwrap()).spawn().unwrap();
     let printed = || std::fs::read_to_string(&errors).unwrap();
     eventually("`ff run` reports that the job is waiting", || printed().contains("is waiting:"));

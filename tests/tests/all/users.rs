@@ -243,7 +243,7 @@ fn every_command_serves_a_user_beside_the_jobs_of_another() {
         run(token, &format!("job wait --running {job}")).ok();
         job.trim().to_owned()
     });
-    run(&bob, "job submit -n 2 -- sleep 654321").ok();
+    run(&bob, "job submit -n 2 --exclusive -- sleep 654321").ok();
     let about = |job: &str, line: &str| line.replace("JOB", job).replace("NUMBER", &job[1..]);
 
     let before = run(&bob, &format!("job describe {foreign}")).ok();

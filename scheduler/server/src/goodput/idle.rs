@@ -41,8 +41,10 @@ impl IdleGpus {
     }
 
     /// Follows a job to another account, as its charges do.
-    pub(super) fn charge_to(&mut self, account: &str) {
-        self.0.iter_mut().for_each(|entry| account.clone_into(&mut entry.account));
+    pub(super) fn charge_to(&mut self, job: &Job) {
+        for entry in self.0.iter_mut().filter(|entry| !job.had_account(&entry.account)) {
+            job.account().clone_into(&mut entry.account);
+        }
     }
 
     /// Adds one day of a removed job. As in the core, too many account names lose their name.

@@ -111,7 +111,7 @@ impl Goodput {
                 idle: IdleGpus::default(),
             })
         });
-        record.idle.charge_to(job.account());
+        record.idle.charge_to(job);
         let (epoch, ledger) = (record.ledger.epoch(), &mut record.ledger);
         let current = job.attempts.iter().find(|attempt| attempt.epoch.0 == epoch);
         let has_ended = ledger.is_running() && current.is_none_or(|attempt| attempt.stage == Stage::Ended);

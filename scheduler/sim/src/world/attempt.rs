@@ -308,7 +308,8 @@ impl<'a> World<'a> {
         }
         let rank = Rank(u32::try_from(rank).unwrap_or(u32::MAX));
         let master_port = if rank.0 == 0 { 20_000 } else { 0 };
-        let report = RankReport { key: RankKey { job, epoch, rank }, state, pid: 1, master_port, ports: Vec::new() };
+        let report =
+            RankReport { key: RankKey { job, epoch, rank }, state, pid: 1, master_port, ports: Vec::new() };
         self.tell(Event::Rank { node: node(index), report, more });
     }
 
