@@ -8,7 +8,8 @@ from scale_scripts import outcomes
 # In 224, the ranks draw the same noise for different numbers of samples.
 # In 245, a square batch is transposed. In 249, a resumed run begins with a batch as small as a constant divisor.
 # In 389, only two of three ranks share noise. In 412, a model indexes with a mask under tp.
-FAST = [*range(6), 224, 245, 249, 306, 389, 401, 412, 487]
+# In 282, a `partial` holds an address. 340 resumes at a short batch, and its factor then grows as the batch does.
+FAST = [*range(6), 224, 245, 249, 282, 306, 340, 389, 401, 412, 487]
 
 
 @pytest.mark.parametrize("numbers", [FAST, pytest.param(range(500), marks=pytest.mark.slow)], ids=["few", "all"])

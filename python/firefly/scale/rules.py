@@ -260,7 +260,11 @@ class Rules:
 
     def _require_constant_factor(self, place: int, term: Term, now: tuple[int, float, float]) -> None:
         """Raises if the factor of a mean has changed with the number of samples, as `0.1 * len(y)` does."""
-        first = samples, count, numbers = self._averages.setdefault((place, term.name), now)
+        first = self._averages.setdefault((place, term.name), now)
+        if first[0] < self.usual_samples <= now[0] and not _is_averaged_twice([first, now]):
+            # The run has resumed at an epoch's short batches, and a schedule may change the factor with the epoch.
+            first = self._averages[place, term.name] = now
+        samples, count, numbers = first
         if samples != now[0] and math.isclose(now[2] * samples, numbers * now[0]):
             raise _unclear(term.name)
         if not math.isnan(count + now[1]) and _is_averaged_twice([first, now]):

@@ -232,6 +232,8 @@ def assign(owner: Any, key: Any, value: Any) -> None:
         type.__setattr__(owner, key, value)
     elif kind is FunctionType and key in owner.__code__.co_freevars:
         owner.__closure__[owner.__code__.co_freevars.index(key)].cell_contents = value
+    elif issubclass(kind, partial) and key == "args":
+        owner.__setstate__((owner.func, value, owner.keywords, vars(owner)))
     elif key in _slots(kind):
         _slots(kind)[key].__set__(owner, value)
     elif issubclass(kind, nn.Module) and key in owner._buffers:
@@ -242,8 +244,8 @@ def assign(owner: Any, key: Any, value: Any) -> None:
 
 @cache
 def _slots(kind: type) -> dict[str, MemberDescriptorType]:
-    """These are also the parts of a bound method and of a `partial`."""
-    found = {name: each for base in kind.__mro__ for name, each in vars(base).items()}
+    """These are also the parts of a bound method and of a `partial`. Their offsets show addresses in the process."""
+    found = {name: each for base in kind.__mro__ for name, each in vars(base).items() if not name.endswith("offset__")}
     return {name: each for name, each in found.items() if type(each) is MemberDescriptorType}
 
 
