@@ -418,6 +418,7 @@ async fn show_why(show: &mut Show, context: &Context) -> Result<()> {
     let spec = JobSpec {
         name: "evaluation".into(),
         command: vec!["true".into()],
+        exclusive: true,
         nodes: RANKS,
         ranks_per_node: 1,
         ..JobSpec::default()
@@ -425,7 +426,7 @@ async fn show_why(show: &mut Show, context: &Context) -> Result<()> {
     let waits = scheduler_client::submit(context, spec).await?;
     let mut scheduler = context.scheduler().await?;
     let why = scheduler_client::why(&mut scheduler, &waits.to_string()).await?;
-    show.step(&format!("a second job also needs both nodes;  ff job why {waits}  says:"));
+    show.step(&format!("a second job needs both nodes to itself;  ff job why {waits}  says:"));
     for line in &why.lines {
         show.line(&format!("  {line}"));
     }
