@@ -28,7 +28,7 @@ pub(crate) fn variables(
     };
     for (role, attempt) in core.roles(job).filter_map(|role| Some((role, role.attempt()?))) {
         let mut set = |name: &str, value| {
-            env.insert(format!("{ROLE}_{}_{name}", role.role_name()).to_uppercase(), value)
+            env.insert(format!("FIREFLY_ROLE_{}_{name}", role.role_name()).to_uppercase(), value)
         };
         set("JOB_ID", role.id.0.to_string());
         set("WORLD_SIZE", attempt.ranks.len().to_string());
