@@ -6,7 +6,9 @@ import os
 import shutil
 from argparse import Namespace
 from collections import Counter, defaultdict, deque
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from enum import Enum
+from functools import partial
 
 import numpy
 import pytest
@@ -101,6 +103,44 @@ def test_a_switch_continues_a_guard_is_named_and_a_credential_is_not_saved(tmp_p
 
     run(1, body)
     assert not any(b"secret" in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+
+
+def doubled(loss, factor):
+    return 2 * factor * loss
+
+
+def tripled(loss, factor):
+    return 3 * factor * loss
+
+
+def phased(plan, directory=None, stop=None, renames=False):
+    phases = Enum("Phase", "WARM MAIN")
+    running = start(plan)
+    model, optimizer = running.shard(net(), sgd)
+    phase, criterion, later = phases.WARM, functional.mse_loss, None
+    scaled, penalty = partial(doubled, factor=0.5), lambda loss: loss
+    for number in range(3):
+        for index, (inputs, target) in enumerate(epoch(running, checkpoints=directory)):
+            loss = penalty(scaled(criterion(model(inputs), target))) * (0.25 if phase is phases.WARM else 0.5)
+            update(optimizer, later(loss, 0.25) if later else loss)
+            if (number, index) == (0, 1):
+                phase, criterion, later = phases.MAIN, functional.l1_loss, tripled
+                scaled, penalty = partial(tripled, factor=0.5), (lambda loss: loss / 2) if renames else penalty
+            pause(running, stop)
+        leave(running, stop)
+    return outputs(model), phase.name
+
+
+def test_a_chosen_function_or_enum_member_continues_and_a_lambda_is_named(tmp_path):
+    def body(rank):
+        with pytest.warns(UserWarning, match="starts again with penalty, which") if rank == 0 else nullcontext():
+            resumed(partial(phased, renames=True), ("dp=2", "dp=2"), tmp_path / "lambda", [3])
+        return resumed(phased, ("dp=2", "zero=3"), tmp_path / "run", [3, 6])
+
+    wanted = phased(None)
+    for found in run(2, body):
+        torch.testing.assert_close(found[0], wanted[0])
+        assert found[1] == "MAIN"
 
 
 def test_an_in_memory_checkpoint_of_a_later_epoch_has_the_variables(tmp_path):

@@ -14,6 +14,7 @@ from firefly._logging import get_logger
 from firefly.checkpoint.state import Varying
 from firefly.checkpoint.values import decode, encode
 
+from .choices import chosen, is_choice
 from .held import Held, Variable, encoded, is_plain, is_small, loop_variables, refill
 from .plan import PlanError
 from .source import Source, source_name
@@ -80,7 +81,8 @@ class Counters(Varying):
             elif not is_small(value):
                 changes |= {} if start.began is None else {name: change}
             elif (now := encoded(value)) != start.began:
-                changes[name] = change | {"value": now}
+                is_lost = is_choice(value) and chosen(now, start.scalar) is not value
+                changes[name] = change if is_lost else change | {"value": now}
         return self._keyed(found)
 
     @staticmethod
@@ -201,8 +203,8 @@ class Counters(Varying):
             warnings.warn(
                 f"the resumed script starts again with {', '.join(dict.fromkeys(lost))}, which had changed before the "
                 "checkpoint. A resume skips Booleans that guard an action, iterators, long strings, large containers, "
-                "and objects that the loop creates. If the training depends on one, compute it from run.steps, or pass "
-                "the container in `also=`",
+                "and objects or functions that the loop creates. If the training depends on one, compute it from "
+                "run.steps, or pass the container in `also=`",
                 stacklevel=5,
             )
 

@@ -8,6 +8,7 @@ from argparse import Namespace
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from copy import copy
+from enum import Enum
 from types import FrameType, FunctionType, GeneratorType, SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -17,6 +18,7 @@ from torch import nn
 
 from firefly.checkpoint.values import encode
 
+from .choices import chosen, describe, is_choice, is_definition, is_description
 from .dataflow import version
 from .source import source_name
 from .tree import sampled_checksum
@@ -54,7 +56,7 @@ class Start:
         is_buffer  each layer may have one, and a sample of it would wait for the accelerator in every step
         """
         self.id, self.is_flag, self.is_added = id(value), type(value) is bool, is_added
-        self.scalar = value if type(value) in (bool, type(None), *_SCALARS) else ...
+        self.scalar = value if type(value) in (bool, type(None), *_SCALARS) or isinstance(value, Enum) else ...
         self.shape = value.shape if is_plain(value) else None
         self.began = encoded(value) if self.shape is None else None
         self._is_buffer = is_buffer
@@ -77,6 +79,8 @@ class Variable(NamedTuple):
     """The object that holds it, or the frame of a local variable."""
 
     def assign(self, value: Any) -> None:
+        if value is self.value and is_choice(value):
+            return
         if type(self.owner) is not FrameType:
             assign(self.owner, self.path[-1], value)
             return
@@ -130,12 +134,12 @@ class Held:
                     # `Averages` saves the dictionaries of tensors.
                     is_state = value.numel() == 1 or (is_first and (is_scope or not isinstance(owner, dict)))
                 else:
-                    is_state = not issubclass(type(value), dict) and is_small(value)
+                    is_state = not issubclass(type(value), dict) and is_small(value) and not is_definition(key, value)
                 if is_state and key not in node.starts:
                     is_buffer = issubclass(type(owner), nn.Module) and key in entered(owner)._buffers
                     is_added = is_repeated and _can_add(key, value, is_scope)
                     node.starts[key] = Start(is_added=True) if is_added else Start(value, is_buffer=is_buffer)
-                elif not is_state and id(value) not in seen:
+                if (not is_state or type(value) is FunctionType) and id(value) not in seen:
                     seen.add(id(value))
                     if _can_grow(value) or self._items(value):
                         links.append((node, key, _can_grow(value)))
@@ -238,7 +242,7 @@ def _is_other_iterator(value: Any) -> bool:
 
 
 def _can_add(key: Any, value: Any, is_scope: bool) -> bool:
-    if type(key) not in (str, int) or (is_scope and type(value) is str):
+    if type(key) not in (str, int) or (is_scope and type(value) is str) or is_definition(key, value):
         return False
     # `Averages` saves these if they are copies of a model.
     held = value.values() if type(value) in (dict, OrderedDict) else ()
@@ -249,6 +253,8 @@ def _can_add(key: Any, value: Any, is_scope: bool) -> bool:
 
 def refill(old: Any, value: Any, in_place: bool = True) -> Any:
     """Returns `value` in the type of the container `old`, or with `in_place` in `old` itself if it fits."""
+    if is_description(value):
+        return chosen(value, old)
     if type(old) is type(value) in (torch.Tensor, numpy.ndarray):
         if not in_place or old.shape != value.shape:
             return value
@@ -275,7 +281,9 @@ def is_plain(value: Any) -> bool:
 
 
 def is_small(value: Any) -> bool:
-    """Returns whether a value is a scalar, or a short container of them."""
+    """Returns whether a value is a choice, a scalar, or a short container of scalars."""
+    if is_choice(value):
+        return True
     pending = encoded(value) if type(value) is itertools.count else [*value] if type(value) is deque else [value]
     for each in pending:
         if type(each) in (list, tuple, set, dict) and len(pending) + len(each) <= _MAX_ITEMS:
@@ -295,7 +303,7 @@ def encoded(value: Any) -> Any:
     if type(value) is itertools.count:
         # Only its text shows its next value and its step.
         return [float(each) for each in repr(value).removeprefix("count(").removesuffix(")").split(",")]
-    return encode([*value] if type(value) is deque else value, "")
+    return describe(value) if is_choice(value) else encode([*value] if type(value) is deque else value, "")
 
 
 def _scope_name(frame: FrameType) -> str:

@@ -232,8 +232,9 @@ def assign(owner: Any, key: Any, value: Any) -> None:
         type.__setattr__(owner, key, value)
     elif kind is FunctionType and key in owner.__code__.co_freevars:
         owner.__closure__[owner.__code__.co_freevars.index(key)].cell_contents = value
-    elif issubclass(kind, partial) and key == "args":
-        owner.__setstate__((owner.func, value, owner.keywords, vars(owner)))
+    elif issubclass(kind, partial) and key in ("func", "args"):
+        parts = {"func": owner.func, "args": owner.args, key: value}
+        owner.__setstate__((*parts.values(), owner.keywords, vars(owner)))
     elif key in _slots(kind):
         _slots(kind)[key].__set__(owner, value)
     elif issubclass(kind, nn.Module) and key in owner._buffers:
