@@ -2,7 +2,7 @@
 
 use crate::cluster::LocalCluster;
 use anyhow::{Context as _, Result, bail, ensure};
-use firefly_node::Simulation;
+use firefly_node::{NodeConfig, Simulation};
 use firefly_types::NodeId;
 use std::str::FromStr;
 
@@ -73,11 +73,24 @@ impl LocalCluster {
             let agent = config.agent.as_mut().with_context(|| format!("{name} has no [agent] section"))?;
             agent.simulation = Some(node.simulation.clone());
             (agent.group, agent.labels) = (node.group.clone(), node.labels.clone());
-            let path = self.config_path(&name);
-            std::fs::write(&path, toml::to_string_pretty(&config)?)
-                .with_context(|| format!("cannot write {}", path.display()))?;
+            self.write_configuration(&name, &config)?;
+        }
+        // With each group's size, the scheduler refuses a job that can never run, such as one without a group.
+        for name in self.roles()?.into_iter().filter(|_| !nodes.is_empty()) {
+            let mut config = self.configuration(&name)?;
+            let Some(scheduler) = &mut config.scheduler else { continue };
+            let groups = &mut scheduler.policy.groups;
+            groups.clear();
+            nodes.iter().for_each(|node| groups.entry(node.group.clone()).or_default().nodes += 1);
+            self.write_configuration(&name, &config)?;
         }
         Ok(())
+    }
+
+    fn write_configuration(&self, name: &str, config: &NodeConfig) -> Result<()> {
+        let path = self.config_path(name);
+        std::fs::write(&path, toml::to_string_pretty(config)?)
+            .with_context(|| format!("cannot write {}", path.display()))
     }
 }
 

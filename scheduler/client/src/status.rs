@@ -99,6 +99,7 @@ pub fn to_json(job: &Job) -> serde_json::Value {
         "role": Some(&spec.role).filter(|role| !role.is_empty()),
         "roles": Vec::from_iter(job.roles.iter().map(|role| serde_json::json!({
             "name": role.name, "job": JobId(role.job_id).to_string(), "state": state_name(role.state()),
+            "restarts": role.restarts,
         }))),
         "image": spec.container.as_ref().map(|container| &container.image),
         "image_digest": spec.container.as_ref().map(|container| &container.digest),

@@ -124,7 +124,7 @@ impl Hardware {
 
 /// Whether `model` has the words of `wanted`, which may also be written as one, ignoring case and separators.
 /// Whole words are compared, so that `a10` does not select an A100.
-pub(crate) fn is_model(wanted: &str, model: &str) -> bool {
+pub fn is_model(wanted: &str, model: &str) -> bool {
     let (wanted, model) = (words(wanted), words(model));
     let has_run =
         |text: &String| (1..=model.len()).any(|n| model.windows(n).any(|run| run.concat() == *text));

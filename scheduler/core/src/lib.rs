@@ -268,7 +268,7 @@ pub use fault_actions::{
     Observation, RepeatedFailure,
 };
 pub use forecast::{DryRun, ExpectedStart, Forecast};
-pub use hardware::{Constraint, Hardware};
+pub use hardware::{Constraint, Hardware, is_model};
 pub use health::REQUESTED_CHECKS;
 pub use job::{
     Attempt, EndCause, Exit, Job, JobState, Opportunistic, RankSlot, RankState, Seat, Stage, Suspend,

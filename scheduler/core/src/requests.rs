@@ -4,7 +4,7 @@ use crate::amount::Amount;
 use crate::event::{Answer, Record};
 use crate::job::{EndCause, Job, JobState, Stage};
 use crate::order;
-use crate::policy::{Backfill, Policy};
+use crate::policy::{Backfill, GroupPolicy, Policy};
 use crate::queue::{Applicant, Queue};
 use crate::quota::{Held, Limits, Owner};
 use crate::refusal::Refusal;
@@ -141,7 +141,11 @@ impl Core {
         let nodes = said.max(there);
         let all_there = said > 0 && there >= said;
         let grows = !all_there && self.is_growing(now);
-        if let Some(what) = self.missing_group(spec).filter(|_| said == 0 && !grows) {
+        let is_full = |(name, group): (&String, &GroupPolicy)| {
+            (1..=self.census.nodes(name)).contains(&(group.nodes as usize))
+        };
+        let is_complete = || !grows || (!named.is_empty() && named.iter().all(is_full));
+        if let Some(what) = self.missing_group(spec).filter(|_| said == 0 && is_complete()) {
             return Err(Refusal::NoSuchNode(what));
         }
         if nodes > 0 && spec.nodes as usize > nodes && (said > 0 || !grows) {

@@ -3,7 +3,7 @@
 //! Each role is a [`Job`] of its own, so it has its own attempts, log and results. Their ids are consecutive, and the
 //! first is the main role. A request to the job goes to that one.
 
-use crate::job::Job;
+use crate::job::{EndCause, Job, JobState};
 use crate::refusal::Refusal;
 use crate::spec::{JobSpec, Role, is_variable_part};
 use firefly_types::JobId;
@@ -86,7 +86,7 @@ impl JobSpec {
             } else if spec.array > 0 || !spec.array_numbers.is_empty() {
                 "a job with roles cannot be an array; submit it once for each index".into()
             } else if spec.group.contains(',') {
-                "a role runs in one group; choose one".into()
+                "a role runs in one group (partition); choose one".into()
             } else if !spec.snapshot.is_empty() && spec.working_directory != self.working_directory {
                 "all roles run in the job's code snapshot; give them one working directory".into()
             } else if addresses > MAX_ADDRESSES {
@@ -117,6 +117,12 @@ impl Job {
     pub fn role_ids(&self) -> impl Iterator<Item = JobId> + use<> {
         let (first, count) = (self.main_role().0, self.spec.role.as_ref().map_or(1, |role| role.count));
         (first..first + u64::from(count)).map(JobId)
+    }
+
+    /// Whether this side role has exited with code 0. It stays pending, because it would run again with the main role.
+    pub fn has_role_succeeded(&self) -> bool {
+        let has_completed = self.attempt().is_some_and(|attempt| attempt.cause == Some(EndCause::Completed));
+        self.spec.is_side_role() && self.state == JobState::Pending && has_completed
     }
 
     /// Its name among the roles. Empty if it has none.

@@ -202,6 +202,13 @@ fn reserved_nodes_admit_only_the_team() {
     b.end(guest, 85);
     assert_eq!(b.nodes_of(member), [2]);
     b.assert_waits(guest, Binding::Reservation, "reserved for the team vision");
+    let next = b.submit_spec(JobSpec { gpus_per_node: 4, ..inside("bob") });
+    assert!(
+        b.explain(next).lines.join("\n").contains("outside the job's reservation"),
+        "{:?}",
+        b.explain(next)
+    );
+    b.step(Event::Stop { job: next, reason: String::new() });
     b.run(member);
     b.end(member, 0);
     assert_eq!(b.state(guest), Pending);

@@ -479,6 +479,7 @@ impl Core {
         let begins_in = |w: &crate::event::Maintenance| w.from_unix_ms.saturating_sub(now.unix_ms) / 1_000;
         lines.push(match self.reservations_of(name).map(begins_in).max() {
             None => format!("the reservation {name} has ended: submit the job again without it"),
+            Some(_) if let Err(refusal) = self.check_reservation(&job.spec) => refusal.to_string(),
             Some(0) => format!("too few nodes of the reservation {name} are ready"),
             Some(seconds) => format!("it runs only in the reservation {name}, which begins in {seconds} s"),
         });
@@ -776,6 +777,13 @@ impl Core {
                         }
                         _ if !job.spec.wants(node) => "; excluded by the job's node list",
                         _ if closing.contains(&id) => "; it is reserved, or due for maintenance",
+                        _ if !job.spec.reservation.is_empty()
+                            && !self
+                                .reservations_of(&job.spec.reservation)
+                                .any(|w| w.nodes.contains(&id)) =>
+                        {
+                            "; it is outside the job's reservation"
+                        }
                         Some(until) if *until > now.unix_ms => {
                             "; avoided if possible, because an attempt failed there"
                         }

@@ -359,7 +359,8 @@ pub(crate) fn listed_to(job: &Job, view: View<'_>, detail: Detail, reasons: &mut
     let role = |role: &Job| wire::RoleStatus {
         name: role.role_name().into(),
         job_id: role.id.0,
-        state: state_to(role.state).into(),
+        state: state_to(if role.has_role_succeeded() { JobState::Succeeded } else { role.state }).into(),
+        restarts: role.epoch().0.saturating_sub(1),
     };
     wire::Job {
         job_id: job.id.0,
@@ -474,10 +475,9 @@ pub(crate) fn node_to(
 ) -> wire::Node {
     let jobs: Vec<u64> = node.jobs().map(|job| job.0).collect();
     let info = &node.record.info;
-    let window = core
-        .maintenance()
-        .find(|w| w.from_unix_ms <= now.unix_ms && w.nodes.contains(&node.record.id))
-        .map(|w| w.reason.clone());
+    let open =
+        || core.maintenance().filter(|w| w.from_unix_ms <= now.unix_ms && w.nodes.contains(&node.record.id));
+    let window = open().min_by_key(|w| &w.team).map(|w| w.reason.clone());
     wire::Node {
         node_id: node.record.id.0,
         host: info.host.clone(),
@@ -492,6 +492,7 @@ pub(crate) fn node_to(
         jobs,
         silent_ms: u64::try_from(node.silent(now.mono).as_millis()).unwrap_or(u64::MAX),
         reason: node.cordon_reason().or(window).unwrap_or_default(),
+        reserved_for: open().map(|w| &w.team).max().cloned().unwrap_or_default(),
         address: info.address.clone(),
         slots: info.slots,
         slots_used: node.used(),

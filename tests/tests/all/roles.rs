@@ -20,6 +20,9 @@ echo "$FIREFLY_ROLE $RANK of $WORLD_SIZE sees $FIREFLY_ROLES at $FIREFLY_ROLE_RO
 port = ["api"]
 max-restarts = 1
 command = ["sh", "-c", "test ${#HF_TOKEN} = 23 || exit; echo $$ $MASTER_PORT $MASTER_ADDR:$FIREFLY_PORT_API > new; mv new server-$FIREFLY_EPOCH; exec sleep 600"]
+
+[roles.setup]
+command = ["true"]
 "#;
 
 #[test]
@@ -43,6 +46,8 @@ fn a_killed_server_returns_at_its_address_and_ends_with_the_trainer() {
     let (pid, ports) = server(1);
     kill(&pid);
     assert_eq!(server(2).1, ports);
+    assert!(ff(&["job", "status", "grpo"]).contains(", attempt 2)"));
+    eventually("the third role has ended", || status("grpo")["roles"][2]["state"] == "succeeded");
     cluster.ff(&["job", "stop", "grpo+rollout"]).fails(1, "stop j1 with all its roles");
     std::fs::write(dir.path().join("stop"), "").unwrap();
     ff(&["job", "wait", "grpo"]);
@@ -50,7 +55,7 @@ fn a_killed_server_returns_at_its_address_and_ends_with_the_trainer() {
     assert_eq!((&job["restarts"], &role["restarts"]), (&0.into(), &1.into()));
     assert_eq!((&role["name"], &role["state"]), (&"grpo+rollout".into(), &"succeeded".into()));
     let address = ports.split_once(' ').unwrap().1;
-    let line = format!("[trainer] r1 | trainer 1 of 2 sees trainer,rollout at {address}\n");
+    let line = format!("[trainer] r1 | trainer 1 of 2 sees trainer,rollout,setup at {address}\n");
     assert!(ff(&["job", "logs", "grpo"]).contains(&line), "{line}");
     assert!(ff(&["job", "logs", "grpo+trainer"]).starts_with('r'));
 
@@ -58,13 +63,13 @@ fn a_killed_server_returns_at_its_address_and_ends_with_the_trainer() {
     ["stop", "server-1", "server-2"]
         .iter()
         .for_each(|name| std::fs::remove_file(dir.path().join(name)).unwrap());
-    assert_eq!(ff(&["job", "rerun", "grpo"]), "j3\n");
+    assert_eq!(ff(&["job", "rerun", "grpo"]), "j4\n");
     (1..=2).for_each(|epoch| kill(&server(epoch).0));
-    eventually("the job fails", || status("j3")["state"] == "failed");
-    assert!(status("j3")["reason"].as_str().unwrap().starts_with("role rollout: rank 0 on"));
-    std::fs::write(&file, ff(&["job", "describe", "j3"])).unwrap();
+    eventually("the job fails", || status("j4")["state"] == "failed");
+    assert!(status("j4")["reason"].as_str().unwrap().starts_with("role rollout: rank 0 on"));
+    std::fs::write(&file, ff(&["job", "describe", "j4"])).unwrap();
     ff(&["job", "submit", "--hold", "-f", &file]);
-    assert_eq!(status("j5")["roles"][1]["job"], "j6");
+    assert_eq!(status("j7")["roles"][1]["job"], "j8");
 }
 
 #[test]

@@ -161,6 +161,20 @@ fn simulated_nodes_have_their_own_names_and_gpus() {
         assert!(listed.contains(&format!("\"{host}\"")), "{listed}");
     }
     assert_eq!(ff("srun -w small printenv SLURMD_NODENAME").ok(), "small\n");
+    let srun = format!("{} --state {} srun", firefly_tests::ff().display(), cluster.0.display());
+    let step = |gpu_type| format!("{srun} -N1 --gres=gpu:{gpu_type}:1 printenv SLURMD_NODENAME");
+    assert_eq!(ff(&format!("salloc -N2 {}", step("l4"))).ok(), "small\n");
+    ff(&format!("salloc -w big --gres=gpu:1 {}", step("l4"))).fails(2, "no GPU of the type l4");
+}
+
+#[test]
+fn a_job_needs_a_group_if_every_simulated_node_has_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = StateDirectory(dir.path().join("state"));
+    let ff = |line: &str| cluster.ff(&Vec::from_iter(line.split(' ')));
+    ff("up --port-base 0 --storage-servers 1 --replication 1 --node a,group=train").ok();
+    ff("job submit -- true").fails(2, "choose from train");
+    ff("job submit --group train -n 2 -- true").fails(2, "has only 1");
 }
 
 #[test]
@@ -184,6 +198,7 @@ fn a_team_keeps_its_quota_and_reservation_and_is_charged_by_gpu_type() {
     ff("run --gpus 3 -- true").fails(2, "2 of the GPU type h100");
     ff("srun -A speech true").fails(2, "not a member");
     ff("node reserve big --team speech --for 1h").ok();
+    assert_eq!(ff("sinfo -h -t resv -o %N").ok(), "big\n");
     assert!(ff("run -d --gpus 2 -- true").err.contains("gets the maximum of 1h"));
     assert!(ff("job why j2").ok().contains("reserved for the team speech"));
     ff("node maintenance rm 1").ok();

@@ -136,7 +136,9 @@ pub(super) fn print_status(job: &Job) {
     }
     if !job.roles.is_empty() {
         let role = |role: &RoleStatus| {
-            format!("{} ({}, {})", role.name, JobId(role.job_id), state_name(role.state()))
+            let restarts =
+                if role.restarts > 0 { format!(", attempt {}", role.restarts + 1) } else { String::new() };
+            format!("{} ({}, {}{restarts})", role.name, JobId(role.job_id), state_name(role.state()))
         };
         println!("  role      {}", spec.role);
         println!("  all roles {}", Vec::from_iter(job.roles.iter().map(role)).join(", "));

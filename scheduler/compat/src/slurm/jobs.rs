@@ -261,6 +261,11 @@ impl JobRow {
         }
     }
 
+    /// Whether it is a heterogeneous job's later component, in which the script does not run.
+    pub(super) fn is_later_component(&self) -> bool {
+        self.component().is_some_and(|(_, offset)| offset > 0)
+    }
+
     /// The steps of a batch script that has exited.
     pub(super) fn steps(&self) -> &[StepRecord] {
         self.job.attempts.last().filter(|_| self.state() != "PD").map_or(&[], |attempt| &attempt.steps)

@@ -36,7 +36,7 @@ pub(super) struct Sinfo {
     nodes: Option<Hosts>,
     /// Only nodes in these states
     #[arg(short = 't', long, value_delimiter = ',', ignore_case = true)]
-    #[arg(value_parser = ["idle", "mix", "mixed", "alloc", "allocated", "drain", "drained", "drng", "draining", "down"])]
+    #[arg(value_parser = ["idle", "mix", "mixed", "alloc", "allocated", "drain", "drained", "drng", "draining", "down", "resv", "reserved"])]
     states: Vec<String>,
     /// Do not print the header
     #[arg(short = 'h', long)]
@@ -104,6 +104,7 @@ fn state(node: &Node) -> (&'static str, &'static str) {
         "cordoned" if node.jobs.is_empty() => ("drain", "drained"),
         "cordoned" => ("drng", "draining"),
         "lost" => ("down*", "down*"),
+        _ if node.slots_used == 0 && !node.reserved_for.is_empty() => ("resv", "reserved"),
         _ if node.slots_used == 0 => ("idle", "idle"),
         _ if node.slots_used >= node.slots => ("alloc", "allocated"),
         _ => ("mix", "mixed"),
@@ -176,7 +177,11 @@ pub(super) fn state_flags(node: &Node) -> Vec<&'static str> {
         used if used >= node.slots => "ALLOCATED",
         _ => "MIXED",
     };
-    [base].into_iter().chain((node.state == "cordoned").then_some("DRAIN")).collect()
+    let flags = [
+        (node.state == "cordoned").then_some("DRAIN"),
+        (!node.reserved_for.is_empty()).then_some("RESERVED"),
+    ];
+    [base].into_iter().chain(flags.into_iter().flatten()).collect()
 }
 
 /// The allocated CPUs. A task that requests none counts as one.

@@ -267,7 +267,8 @@ async fn run_step(all: &[Srun], remote: Option<&str>, global: &Global) -> Result
         let target = Target::new(remote, index)?;
         let (job, relay) = target.open(global).await?;
         let mut step = step(args, &target)?;
-        step.want = step_request::resources(&args.options, &target, &job, step.want)?;
+        let lacking = step_request::nodes_without_gpu_type(&args.options, &job, global).await?;
+        step.want = step_request::resources(&args.options, &target, &job, &lacking, step.want)?;
         parts.push((job, step));
         relays.push(relay);
     }

@@ -1,18 +1,56 @@
 //! The nodes, tasks and GPUs that an `srun` requests from its job.
 
 use super::gpus::Binding;
+use super::hosts::{Names, all_nodes};
 use super::ignored::refusal;
 use super::inputs::inherited;
 use super::options::JobOptions;
 use super::shape::Counts;
 use super::step_target::Target;
 use anyhow::Result;
-use firefly_context::Usage;
+use firefly_context::{Global, Usage};
+use scheduler_core::is_model;
 use scheduler_job::steps::{BatchJob, StepGpus, Want};
 use scheduler_job::variables::GPU_BIND;
+use std::collections::BTreeSet;
+use std::time::Duration;
 
-/// Completes `want` from the step's options and the variables that it inherits.
-pub(super) fn resources(options: &JobOptions, target: &Target, job: &BatchJob, want: Want) -> Result<Want> {
+/// Steps must start during an outage of the scheduler too. They then get the job's GPUs, of whichever type.
+const GPU_TYPES_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The job's nodes whose GPUs are not of the type that the step names. Fails if that leaves none.
+pub(super) async fn nodes_without_gpu_type(
+    options: &JobOptions,
+    job: &BatchJob,
+    global: &Global,
+) -> Result<Vec<String>> {
+    let wanted = options.gpus.parse(true)?.gpu_type;
+    if wanted.is_empty() {
+        return Ok(Vec::new());
+    }
+    let listing = async { all_nodes(&mut global.open()?.scheduler().await?).await };
+    let Ok(Ok(nodes)) = tokio::time::timeout(GPU_TYPES_TIMEOUT, listing).await else { return Ok(Vec::new()) };
+    let (names, hosts) = (Names::new(&nodes), BTreeSet::from_iter(job.hosts()));
+    let others =
+        nodes.iter().filter(|node| !is_model(&wanted, &node.gpu_type)).map(|node| names.of(node.node_id));
+    let lacking = Vec::from_iter(others.filter(|name| hosts.contains(name.as_str())));
+    if !hosts.is_empty() && lacking.len() == hosts.len() {
+        return Err(Usage(format!(
+            "cannot start the step: the job has no GPU of the type {wanted}; request it for the job"
+        ))
+        .into());
+    }
+    Ok(lacking)
+}
+
+/// Completes `want` from the step's options and the variables that it inherits. The step avoids the `lacking` nodes.
+pub(super) fn resources(
+    options: &JobOptions,
+    target: &Target,
+    job: &BatchJob,
+    lacking: &[String],
+    want: Want,
+) -> Result<Want> {
     let variable = |name: &str| target.variable(name);
     if options.constraint.as_ref().is_some_and(|constraint| *constraint != Default::default()) {
         return Err(refusal(
@@ -21,7 +59,8 @@ pub(super) fn resources(options: &JobOptions, target: &Target, job: &BatchJob, w
         ));
     }
     let hosts = job.hosts();
-    let (mut only, without) = (indices(&options.nodelist.0, &hosts)?, indices(&options.exclude.0, &hosts)?);
+    let (mut only, without) =
+        (indices(&options.nodelist.0, &hosts)?, indices(&[&options.exclude.0, lacking].concat(), &hosts)?);
     let allowed: Vec<u32> = (0..).take(hosts.len()).filter(|node| !without.contains(node)).collect();
     let job_nodes = u32::try_from(allowed.len()).unwrap_or(u32::MAX);
     let (own, mut inherited) = (options.counts(true)?, inherited(variable, job.default_tasks())?);

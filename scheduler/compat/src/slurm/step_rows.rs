@@ -46,7 +46,8 @@ pub(super) fn of(job: &JobRow) -> Vec<Step<'_>> {
         );
     }
     // The jobs of `salloc` and `srun` have neither.
-    let has_script = job.label("script").is_some() || !job.spec.output.is_empty();
+    let has_script =
+        (job.label("script").is_some() || !job.spec.output.is_empty()) && !job.is_later_component();
     let script = has_script.then(|| whole("batch", "batch", 1, job.cores_per_node().into(), 1));
     let step = |record: &StepRecord| Step {
         job,

@@ -43,7 +43,9 @@ pub(super) async fn running(context: &Context, jobs: &[JobRow]) -> Vec<StepRow> 
             rows.push(StepRow { tasks: job.tasks() as usize, ..step });
             continue;
         }
-        rows.push(row("batch", "batch", job.started_unix_ms(), job.first_host().into_iter().collect()));
+        if !job.is_later_component() {
+            rows.push(row("batch", "batch", job.started_unix_ms(), job.first_host().into_iter().collect()));
+        }
         if job.job.redacted {
             continue;
         }

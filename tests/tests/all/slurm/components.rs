@@ -33,6 +33,8 @@ fn a_step_runs_in_one_component_or_in_several() {
     ] {
         assert!(output.lines().any(|line| line == expected), "{expected}: {output}");
     }
+    let steps = run(&["sacct", "-nP", "-j", "1", "-o", "JobID"]).ok();
+    assert!(steps.contains("1+0.batch") && !steps.contains("1+1.batch"), "{steps}");
     let printed = run(&["srun", "-l", "-n1", "echo", "trainer", ":", "-n1", "echo", "rollout"]).ok();
     assert_eq!(
         Vec::from_iter(std::collections::BTreeSet::from_iter(printed.lines())),
