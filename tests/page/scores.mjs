@@ -70,6 +70,8 @@ async function best(address, port, as, file) {
     };
     const { lhr } = await lighthouse(address, flags, as.config);
     const { categories, audits, environment, runtimeError } = lhr;
+    // Chromium sometimes loses the start of a trace, and Lighthouse then asks for another run.
+    if (runtimeError?.code === "NO_NAVSTART" && left > 1) continue;
     power = environment.benchmarkIndex;
     if (runtimeError) throw new Error(`${address}: ${runtimeError.message}`);
     const score = (name) => Math.round(100 * (categories[name].score ?? 0));
