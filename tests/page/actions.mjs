@@ -63,9 +63,17 @@ export async function actions(page, run, state) {
   await page.goto(`${address}/jobs/long-log`);
   const log = page.getByRole("log", { name: "Output" });
   await log.getByText("3000", { exact: true }).waitFor();
+  const numbers = async () => (await log.locator("p > span:last-child").allTextContents()).map(Number).filter(Boolean);
+  await page.reload();
+  await log.getByText("2700", { exact: true }).waitFor();
+  assert((await numbers()).length <= 400, "the first view has only the last lines");
+  await page.getByRole("button", { name: "Earlier lines" }).click();
+  await log.getByText("2000", { exact: true }).waitFor();
+  assert.deepEqual((await numbers()).filter((number, at, all) => at > 0 && number !== all[at - 1] + 1), []);
+  await page.reload();
+  await log.getByText("2700", { exact: true }).waitFor();
   run("run", "--", "touch", `${state}/go`);
   await log.getByText("10000", { exact: true }).waitFor();
-  const numbers = async () => (await log.locator("p > span:last-child").allTextContents()).map(Number).filter(Boolean);
   const [oldest] = await numbers();
   await page.getByRole("button", { name: "Earlier lines" }).click();
   await log.getByText(String(oldest - 1), { exact: true }).waitFor();

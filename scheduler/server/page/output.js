@@ -7,6 +7,8 @@ import { Redraws, STREAMS, withoutRedraws } from "./redraw.js";
 const MAX_LINES = 5000;
 /** Lines rendered per batch. Larger batches would make a phone unresponsive. */
 const RENDER_BATCH = 200;
+/** A piece of the log may have thousands of short lines, which would keep a phone busy for seconds when the page opens. */
+const FIRST_LINES = 2 * RENDER_BATCH;
 /** A piece of the log may hold only the redraws of one progress bar, so several are loaded to fill the view. */
 const MIN_LINES = 100;
 const MAX_PIECES = 20;
@@ -65,6 +67,8 @@ export function output(latest, signal) {
   const origins = new WeakMap();
   /** The first lines in the view, which may redraw the end of an earlier piece. @type {Line[]} */
   let firstLines = [];
+  /** The loaded rows before those in the view. @type {Row[]} */
+  let unshown = [];
 
   const wanted = () => ({ find: find.value.trim(), rank: rank.value });
   const render = (/** @type {Row} */ row) => {
@@ -83,7 +87,7 @@ export function output(latest, signal) {
     while (lines.childElementCount > MAX_LINES && origins.get(lines.firstElementChild) !== origins.get(lines.lastElementChild)) {
       const oldest = origins.get(lines.firstElementChild);
       while (origins.get(lines.firstElementChild) === oldest) lines.firstElementChild.remove();
-      [from, firstLines, more.hidden] = [origins.get(lines.firstElementChild) ?? from, [], false];
+      [from, firstLines, unshown, more.hidden] = [origins.get(lines.firstElementChild) ?? from, [], [], false];
     }
   }
 
@@ -109,7 +113,7 @@ export function output(latest, signal) {
   /** Prepends earlier lines, and returns the cursor of their end. */
   async function earlier() {
     const { signal: ends } = life;
-    const isTail = from === null;
+    const isTail = from === null && unshown.length === 0;
     more.disabled = true;
     said.textContent = wanted().find ? "Searching …" : "";
     try {
@@ -117,14 +121,15 @@ export function output(latest, signal) {
       let before = from;
       /** @type {Line[]} */
       let loaded = [];
-      for (let pieces = 0; pieces < MAX_PIECES; pieces += 1) {
+      for (let pieces = 0; pieces < MAX_PIECES && unshown.length === 0; pieces += 1) {
         const piece = await ask(`${path}${query({ ...wanted(), before })}`, { signal: ends });
         until ??= piece.until;
         before = piece.from;
         loaded = [...piece.lines, ...loaded];
         if (before === null || wanted().find || withoutRedraws(loaded, new Redraws()).length >= MIN_LINES) break;
       }
-      const rows = withoutRedraws(loaded, isTail ? redraws : new Redraws(Boolean(wanted().find)), firstLines);
+      const rows = [...unshown, ...withoutRedraws(loaded, isTail ? redraws : new Redraws(Boolean(wanted().find)), firstLines)];
+      unshown = isTail && !wanted().find ? rows.splice(0, Math.max(0, rows.length - FIRST_LINES)) : [];
       firstLines = [...loaded, ...firstLines].slice(0, MIN_LINES);
       for (let end = rows.length; end > 0; end -= RENDER_BATCH) {
         const height = lines.scrollHeight;
@@ -135,7 +140,7 @@ export function output(latest, signal) {
         ends.throwIfAborted();
       }
       from = before;
-      more.hidden = from === null;
+      more.hidden = from === null && unshown.length === 0;
       const back = from !== null && loaded.length ? `, back to ${duration(Date.now() - loaded[0][0])} ago` : "";
       said.textContent = wanted().find ? `${counted(lines.childElementCount, "line")} found${back}` : "";
       return until;
@@ -152,7 +157,7 @@ export function output(latest, signal) {
     const { signal: ends } = life;
     lines.replaceChildren();
     // A search shows every matching line, including each redraw.
-    [from, firstLines, redraws] = [null, [], new Redraws(Boolean(wanted().find))];
+    [from, firstLines, unshown, redraws] = [null, [], [], new Redraws(Boolean(wanted().find))];
     /** @type {string | null} */
     let until = null;
     for (let failures = 0; !ends.aborted;) {
