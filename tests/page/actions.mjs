@@ -64,7 +64,8 @@ export async function actions(page, run, state) {
   const log = page.getByRole("log", { name: "Output" });
   await log.getByText("3000", { exact: true }).waitFor();
   const numbers = async () => (await log.locator("p > span:last-child").allTextContents()).map(Number).filter(Boolean);
-  await page.reload();
+  const [tail] = await Promise.all([page.waitForResponse(/\/output$/), page.reload()]);
+  assert.equal(tail.headers()["content-encoding"], "gzip");
   await log.getByText("2700", { exact: true }).waitFor();
   assert((await numbers()).length <= 400, "the first view has only the last lines");
   await page.getByRole("button", { name: "Earlier lines" }).click();

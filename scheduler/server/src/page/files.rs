@@ -81,13 +81,20 @@ pub(super) static ASSET_VERSION: LazyLock<String> = LazyLock::new(|| {
 
 /// The gzip-compressed files, a third of the size. This matters on mobile connections.
 static COMPRESSED: LazyLock<HashMap<&str, Bytes>> = LazyLock::new(|| {
-    let compressed = |file: &'static File| {
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
-        encoder.write_all(file.served().as_bytes()).ok()?;
-        Some((file.name, encoder.finish().ok()?.into()))
-    };
+    let compressed = |file: &'static File| Some((file.name, gzip(&file.served(), Compression::best())?));
     FILES.iter().chain([&INDEX]).filter_map(compressed).collect()
 });
+
+pub(super) fn gzip(text: &str, level: Compression) -> Option<Bytes> {
+    let mut encoder = GzEncoder::new(Vec::new(), level);
+    encoder.write_all(text.as_bytes()).ok()?;
+    Some(encoder.finish().ok()?.into())
+}
+
+pub(super) fn accepts_gzip(request_headers: &HeaderMap) -> bool {
+    let all = request_headers.get(header::ACCEPT_ENCODING).and_then(|all| all.to_str().ok());
+    all.is_some_and(|all| all.split(',').any(|encoding| encoding.trim() == "gzip"))
+}
 
 /// The content security policy: only our own files, and no user text as markup.
 pub(super) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
@@ -103,10 +110,7 @@ pub(super) fn at(path: &str, request_headers: &HeaderMap) -> Response {
         return with_status(StatusCode::NOT_FOUND, Body::from("no such file"));
     };
     let is_known = request_headers.get(header::IF_NONE_MATCH).is_some_and(|known| *known == **ASSET_VERSION);
-    let accepts_gzip = request_headers.get(header::ACCEPT_ENCODING).and_then(|all| all.to_str().ok());
-    let accepts_gzip =
-        accepts_gzip.is_some_and(|all| all.split(',').any(|encoding| encoding.trim() == "gzip"));
-    let compressed = COMPRESSED.get(file.name).filter(|_| accepts_gzip);
+    let compressed = COMPRESSED.get(file.name).filter(|_| accepts_gzip(request_headers));
     let mut response = match compressed {
         _ if is_known => with_status(StatusCode::NOT_MODIFIED, Body::empty()),
         Some(compressed) => with_status(StatusCode::OK, Body::from(compressed.clone())),

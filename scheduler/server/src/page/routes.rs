@@ -2,6 +2,7 @@
 //! [`WebSession`].
 
 use super::files::{ASSET_VERSION, POLICY, at, with_status};
+use super::files::{accepts_gzip, gzip};
 use super::filter::ListFilter;
 use super::session::{ApiError, WebSession, as_json, body, log_in, log_out};
 use super::{Page, goodput, incidents, job, jobs, metrics, nodes, output, queue, tracks, views, volume};
@@ -10,8 +11,8 @@ use crate::limits::StreamKind;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, RawQuery, Request, State};
-use axum::http::header::LOCATION;
-use axum::http::{HeaderName, HeaderValue, StatusCode};
+use axum::http::header::{CONTENT_ENCODING, LOCATION};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::middleware::{Next, from_fn, map_response};
 use axum::response::Response;
 use axum::routing::{delete, get, post};
@@ -161,9 +162,18 @@ async fn job(session: WebSession, Path(job): Path<String>) -> Answer {
     found(&job::details(&session, job).await?)
 }
 
-async fn log(session: WebSession, Path(job): Path<String>, query: RawQuery) -> Answer {
+async fn log(session: WebSession, Path(job): Path<String>, query: RawQuery, headers: HeaderMap) -> Answer {
     session.may("Logs")?;
-    found(&output::answer(&session, job, &Query::of(query)).await?)
+    let piece = output::answer(&session, job, &Query::of(query)).await?;
+    let mut response = found(&piece)?;
+    // A piece can be larger than all files of the page together, which matters on mobile connections.
+    if accepts_gzip(&headers)
+        && let Some(compressed) = gzip(&piece.to_string(), flate2::Compression::fast())
+    {
+        *response.body_mut() = compressed.into();
+        response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    }
+    Ok(response)
 }
 
 async fn download_log(session: WebSession, Path(job): Path<String>, query: RawQuery) -> Answer {
