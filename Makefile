@@ -185,7 +185,9 @@ lint: ## rustfmt, clippy, ruff and mypy
 
 .PHONY: sim
 sim: setup-build ## More simulation: make sim SEEDS=20000 FROM=7000
-	FIREFLY_SIM_SEEDS=$(SEEDS) FIREFLY_SIM_FROM=$(FROM) tests/cargo.sh test -p firefly-sim --test all promises -- --nocapture
+	FIREFLY_SIM_SEEDS=$(SEEDS) FIREFLY_SIM_FROM=$(FROM) tests/cargo.sh test -p firefly-sim --test all promises -- --nocapture --skip library::
+	@# A failure of these can be replayed only if no other test shares their process.
+	FIREFLY_SIM_SEEDS=$(SEEDS) FIREFLY_SIM_FROM=$(FROM) tests/cargo.sh test -p firefly-sim --test all library::promises -- --nocapture
 	FIREFLY_SIM_SEEDS=$(SEEDS) FIREFLY_SIM_FROM=$(FROM) tests/cargo.sh test -p scheduler-diagnosis --lib sim::
 
 .PHONY: sim-sched
