@@ -1,10 +1,9 @@
 //! The web UI's HTTP API. A handler can reach the scheduler only through an authenticated
 //! [`WebSession`].
 
-use super::files::{ASSET_VERSION, POLICY, at, with_status};
-use super::files::{accepts_gzip, gzip};
+use super::files::{ASSET_VERSION, POLICY, accepts_gzip, at, gzip, with_status};
 use super::filter::ListFilter;
-use super::session::{ApiError, WebSession, as_json, body, log_in, log_out};
+use super::session::{ApiError, WebSession, as_json, body, json_response, log_in, log_out};
 use super::{Page, goodput, incidents, job, jobs, metrics, nodes, output, queue, tracks, views, volume};
 use crate::convert::{once_more, status};
 use crate::limits::StreamKind;
@@ -164,15 +163,12 @@ async fn job(session: WebSession, Path(job): Path<String>) -> Answer {
 
 async fn log(session: WebSession, Path(job): Path<String>, query: RawQuery, headers: HeaderMap) -> Answer {
     session.may("Logs")?;
-    let piece = output::answer(&session, job, &Query::of(query)).await?;
-    let mut response = found(&piece)?;
+    let piece = output::answer(&session, job, &Query::of(query)).await?.to_string();
     // A piece can be larger than all files of the page together, which matters on mobile connections.
-    if accepts_gzip(&headers)
-        && let Some(compressed) = gzip(&piece.to_string(), flate2::Compression::fast())
-    {
-        *response.body_mut() = compressed.into();
-        response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    }
+    let compressed = accepts_gzip(&headers).then(|| gzip(&piece, flate2::Compression::fast())).flatten();
+    let Some(compressed) = compressed else { return Ok(json_response(StatusCode::OK, piece.into())) };
+    let mut response = json_response(StatusCode::OK, compressed.into());
+    response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     Ok(response)
 }
 

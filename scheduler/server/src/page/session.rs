@@ -53,7 +53,11 @@ impl IntoResponse for ApiError {
 }
 
 pub(super) fn as_json(code: StatusCode, value: &serde_json::Value) -> Response {
-    let mut response = with_status(code, Body::from(value.to_string()));
+    json_response(code, value.to_string().into())
+}
+
+pub(super) fn json_response(code: StatusCode, body: Body) -> Response {
+    let mut response = with_status(code, body);
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
