@@ -469,6 +469,10 @@ impl World {
             self.truth_of_disk.remove(&(target, chunk));
         }
         for found in &recovered.pending {
+            // The crash may have undone the update that replaced it under the same version.
+            if let Some(request) = self.truth.asker(&found.context) {
+                self.made_by.insert((target, found.chunk, found.meta.version), request);
+            }
             // Durable, though the crash came before anybody heard so.
             self.truth_of_disk.insert((target, found.chunk), (found.meta.version, found.removes));
         }
