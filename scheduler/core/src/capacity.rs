@@ -300,6 +300,12 @@ impl Capacity {
         self.pools(group, &ANYTHING).map(|pool| (&pool.kind.full, pool.in_service.values().sum()))
     }
 
+    /// The nodes that have so much left, for whomever they are kept.
+    pub(crate) fn with_room<'a>(&'a self, group: &str, each: &'a Amount) -> impl Iterator<Item = NodeId> {
+        let shelves = self.shelves(group, each, Kept::Claimed);
+        shelves.flat_map(|shelf| shelf.with_room(each)).flat_map(|(_, nodes)| nodes).copied()
+    }
+
     /// The number of nodes that could take a seat now: a whole one if `whole`.
     pub(crate) fn available(&self, group: &str, each: &Amount, whole: bool, reach: Kept) -> usize {
         match whole {

@@ -604,7 +604,9 @@ impl Core {
         for id in self.claims.keys().copied().collect::<Vec<_>>() {
             self.drop_claim(id);
         }
-        out.dirty_jobs.extend(self.assign_teams(now));
+        if old.teams != self.policy.teams {
+            out.dirty_jobs.extend(self.assign_teams(now));
+        }
         self.forget_tries();
         self.recheck_retention();
         out.answer = Some(Answer::Site);

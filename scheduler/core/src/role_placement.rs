@@ -3,8 +3,8 @@
 //! In each group that the job uses, its first role stands in the queue for it. An offer to one of them places all roles.
 //! As the head of a group, that role holds the nodes that the job needs there.
 //!
-//! Roles may share nodes, so this searches a view of all nodes instead of the index of free capacity. The same search
-//! says whether they fit now, once some jobs have left, or ever.
+//! Roles may share nodes, so each is booked on copies of its nodes before the next is placed. The same search says
+//! whether they fit now, once some jobs have left, or ever.
 
 use crate::amount::Amount;
 use crate::capacity::{Idle, Kept, Standing};
@@ -32,49 +32,72 @@ const STANDBYS: JobId = JobId(0);
 #[derive(Clone)]
 struct Need<'a> {
     job: JobId,
+    group: &'a str,
     each: Amount,
     is_whole: bool,
     nodes: usize,
-    /// The nodes that it may use, for each GPU model that it can get.
-    choices: Vec<Vec<(&'a Node, &'a Standing)>>,
+    /// The nodes that it must avoid, for each GPU model that it can get.
+    choices: Vec<BTreeSet<NodeId>>,
 }
 
 /// The cluster as a search sees it.
 struct View<'a> {
-    is_open: &'a dyn Fn(&Node, &Standing) -> bool,
-    has_left: &'a dyn Fn(JobId) -> bool,
+    core: &'a Core,
+    is_open: &'a dyn Fn(NodeId, &Standing) -> bool,
+    /// The jobs that have left. `None` stands for all.
+    left: Option<&'a BTreeSet<JobId>>,
 }
 
-const IDLE_CLUSTER: View<'static> = View { is_open: &|_, _| true, has_left: &|_| true };
+impl View<'_> {
+    fn has_left(&self, job: JobId) -> bool {
+        self.left.is_none_or(|left| left.contains(&job))
+    }
+
+    /// The nodes that may have room. In a large cluster with a queue, these are few.
+    fn candidates(&self, need: &Need<'_>) -> Vec<NodeId> {
+        let Some(left) = self.left else { return self.core.nodes.keys().copied().collect() };
+        let attempts = left.iter().filter_map(|job| self.core.jobs.get(job)?.attempt());
+        let mut nodes = Vec::from_iter(attempts.flat_map(|a| a.seats_held()).map(|seat| seat.node));
+        nodes.extend(self.core.capacity.with_room(need.group, &need.each));
+        nodes.sort_unstable();
+        nodes.dedup();
+        nodes
+    }
+}
 
 impl Need<'_> {
     /// Chooses nodes, and books them in `booked`.
     fn place(&self, view: &View<'_>, booked: &mut BTreeMap<NodeId, Node>) -> Option<Vec<NodeId>> {
-        let search = |candidates: &Vec<(&Node, &Standing)>| {
-            let (mut fitting, mut partly_used) = (Vec::new(), BTreeSet::new());
-            for (node, standing) in candidates.iter().filter(|(node, s)| (view.is_open)(node, s)) {
-                let (id, full) = (node.record.id, &standing.kind.full);
-                let free = booked.get(&id).map_or_else(|| node.free_without(view.has_left), Node::free);
-                let is_idle = free.slots == full.slots;
-                if self.each.fits(&free) && (is_idle || !self.is_whole) {
-                    fitting.push((free, id, &standing.site));
-                    partly_used.extend((!is_idle && self.each.is_part_of(full)).then_some(id));
-                }
+        let (core, has_left) = (view.core, |job| view.has_left(job));
+        let (mut fitting, mut partly_used) = (Vec::new(), BTreeSet::new());
+        for id in view.candidates(self) {
+            let is_usable = |s: &&Standing| s.kind.group == self.group && (view.is_open)(id, s);
+            let Some(standing) = core.capacity.standing(id).filter(is_usable) else { continue };
+            let free = match booked.get(&id) {
+                Some(node) => node.free(),
+                None => core.nodes.get(&id)?.free_without(has_left),
+            };
+            let is_idle = free.slots == standing.kind.full.slots;
+            if self.each.fits(&free) && (is_idle || !self.is_whole) {
+                fitting.push((free, id, &standing.site));
+                partly_used.extend((!is_idle && self.each.is_part_of(&standing.kind.full)).then_some(id));
             }
-            fitting.sort_unstable();
+        }
+        fitting.sort_unstable();
+        let nodes = self.choices.iter().find_map(|avoid| {
             let mut places = Idle::new();
-            fitting.into_iter().for_each(|(_, id, site)| places.entry(site).or_default().push(id));
+            for (_, id, site) in fitting.iter().filter(|(_, id, _)| !avoid.contains(id)) {
+                places.entry(*site).or_default().push(*id);
+            }
             pack::sharing_gang(&places, self.nodes, self.job == STANDBYS, |id| partly_used.contains(&id))
-        };
-        let (candidates, nodes) = self.choices.iter().find_map(|choice| Some((choice, search(choice)?)))?;
-        let chosen = BTreeSet::from_iter(&nodes);
-        for (node, standing) in candidates.iter().filter(|(node, _)| chosen.contains(&node.record.id)) {
-            let node = booked.entry(node.record.id).or_insert_with(|| {
-                let mut copy = (*node).clone();
-                node.jobs().filter(|job| (view.has_left)(*job)).for_each(|job| copy.give_back(job));
+        })?;
+        for (id, node) in nodes.iter().filter_map(|id| core.nodes.get_key_value(id)) {
+            let node = booked.entry(*id).or_insert_with(|| {
+                let mut copy = node.clone();
+                node.jobs().filter(|job| has_left(*job)).for_each(|job| copy.give_back(job));
                 copy
             });
-            let amount = if self.is_whole { standing.kind.full } else { self.each };
+            let amount = if self.is_whole { node.record.info.amount() } else { self.each };
             node.take(self.job, 0, amount, node.choose_gpus(&amount), self.is_whole);
         }
         Some(nodes)
@@ -110,40 +133,44 @@ impl Core {
         self.roles(job).filter(|role| self.queued_role(role) == role.id)
     }
 
-    fn usable_nodes(&self, group: &str, avoid: &BTreeSet<NodeId>) -> Vec<(&Node, &Standing)> {
-        let nodes =
-            self.nodes.iter().filter(|(id, node)| node.record.info.group == group && !avoid.contains(id));
-        nodes.filter_map(|(id, node)| Some((node, self.capacity.standing(*id)?))).collect()
-    }
-
     /// The needs of the roles, the largest first.
-    fn needs<'a>(&self, roles: impl Iterator<Item = &'a Job>, now: Now) -> Vec<Need<'_>> {
-        let need = |role: &Job| {
-            let (spec, spans) = (&role.spec, self.spans(role, now));
-            let choices = spans.iter().map(|(avoid, _)| self.usable_nodes(&spec.group, avoid)).collect();
-            Need {
-                job: role.id,
-                each: spec.request(),
-                is_whole: spec.whole(),
-                nodes: spec.nodes as usize,
-                choices,
-            }
+    fn needs<'a>(&self, roles: impl Iterator<Item = &'a Job>, now: Now) -> Vec<Need<'a>> {
+        let need = |role: &'a Job| Need {
+            job: role.id,
+            group: &role.spec.group,
+            each: role.spec.request(),
+            is_whole: role.spec.whole(),
+            nodes: role.spec.nodes as usize,
+            choices: self.spans(role, now).into_iter().map(|(avoid, _)| avoid).collect(),
         };
         let mut needs = Vec::from_iter(roles.map(need));
         needs.sort_by_key(|need| Reverse((need.is_whole, need.each)));
         needs
     }
 
-    fn standby_needs(&self, job: &Job) -> Vec<Need<'_>> {
+    fn standby_needs<'a>(&'a self, job: &Job) -> Vec<Need<'a>> {
         let is_exempt = self.roles(job).any(|role| role.recovering);
-        let need = |role: &Job| {
-            let nodes = self.policy.standbys(&role.spec.group) as usize;
-            (nodes > 0 && !is_exempt).then(|| {
-                let choices = vec![self.usable_nodes(&role.spec.group, &BTreeSet::new())];
-                Need { job: STANDBYS, each: Amount::default(), is_whole: true, nodes, choices }
-            })
+        let need = |role: &'a Job| {
+            let (group, choices) = (role.spec.group.as_str(), vec![BTreeSet::new()]);
+            let nodes = self.policy.standbys(group) as usize;
+            let need = Need { job: STANDBYS, group, each: Amount::default(), is_whole: true, nodes, choices };
+            (nodes > 0 && !is_exempt).then_some(need)
         };
         self.queued_roles(job).filter_map(need).collect()
+    }
+
+    /// Whether the needs fit on idle nodes. The error is the role that lacks room.
+    fn fit_when_idle(&self, needs: &[Need<'_>]) -> Result<(), JobId> {
+        let total: usize = needs.iter().map(|need| need.nodes).sum();
+        // A role that has enough nodes for all roles finds room, whatever the others take.
+        let has_plenty = |need: &Need<'_>| {
+            let most = self.capacity.large_enough(need.group, &need.each).into_values().max().unwrap_or(0);
+            need.choices.iter().any(|avoid| most >= total + avoid.len())
+        };
+        if needs.iter().all(has_plenty) {
+            return Ok(());
+        }
+        place_all(needs, &View { core: self, is_open: &|_, _| true, left: None }).map(drop)
     }
 
     /// Whether the owner's quotas allow what the roles hold together.
@@ -182,8 +209,9 @@ impl Core {
         needs.extend(self.standby_needs(job).into_iter().filter(|_| !self.made_way(job)));
         let within = |most: Kept, needs: &[Need<'_>]| {
             let is_open =
-                |_: &Node, s: &Standing| reaches.get(&s.kind.group).is_some_and(|r| s.kept <= most.min(*r));
-            let mut placement = place_all(needs, &View { is_open: &is_open, has_left: &|_| false })?;
+                |_, s: &Standing| reaches.get(&s.kind.group).is_some_and(|r| s.kept <= most.min(*r));
+            let view = View { core: self, is_open: &is_open, left: Some(&BTreeSet::new()) };
+            let mut placement = place_all(needs, &view)?;
             placement.retain(|(role, _)| *role != STANDBYS);
             Ok(placement)
         };
@@ -195,7 +223,7 @@ impl Core {
             Ok(placement) if is_allowed(&placement) => placement,
             Ok(_) => return Err((Block::Quota, job.id)),
             Err(_) => {
-                place_all(&needs[..roles], &IDLE_CLUSTER).map_err(|role| (Block::TooLarge, role))?;
+                self.fit_when_idle(&needs[..roles]).map_err(|role| (Block::TooLarge, role))?;
                 within(Kept::Claimed, &needs[..roles]).map_err(|role| (Block::NoRoom, role))?;
                 return Err((Block::Standby, job.id));
             }
@@ -244,11 +272,16 @@ impl Core {
         needs.extend(self.standby_needs(job));
         let without = |leaving: &[Occupant]| {
             let leaving = BTreeSet::from_iter(leaving.iter().map(|o| o.job));
-            let is_open = |node: &Node, _: &Standing| !besides.contains(&node.record.id);
-            let placement =
-                place_all(&needs, &View { is_open: &is_open, has_left: &|job| leaving.contains(&job) });
-            Some(BTreeSet::from_iter(placement.ok()?.into_iter().flat_map(|(_, nodes)| nodes)))
+            let view =
+                View { core: self, is_open: &|node, _| !besides.contains(&node), left: Some(&leaving) };
+            Some(BTreeSet::from_iter(place_all(&needs, &view).ok()?.into_iter().flat_map(|(_, nodes)| nodes)))
         };
+        // A search takes time for each job that leaves, and mostly few must.
+        let mut most = 1;
+        while most < occupants.len() && without(&occupants[..most]).is_none() {
+            most *= 2;
+        }
+        occupants.truncate(most);
         let counts = Vec::from_iter(0..occupants.len());
         occupants.truncate(counts.partition_point(|count| without(&occupants[..*count]).is_none()));
         let mut nodes = without(&occupants)?;
@@ -276,12 +309,12 @@ impl Core {
     pub(crate) fn check_roles_fit(&self, specs: &[JobSpec], now: Now) -> Result<(), Refusal> {
         let roles =
             Vec::from_iter((1..).zip(specs).map(|(id, spec)| Job::new(JobId(id), spec.clone().into(), now)));
+        let Err(lacking) = self.fit_when_idle(&self.needs(roles.iter(), now)) else { return Ok(()) };
         let is_complete =
             self.windows.is_empty() && self.nodes.values().all(|n| n.in_service() && n.strays.is_empty());
         if !is_complete || self.nodes.is_empty() || self.is_growing(now) {
             return Ok(());
         }
-        let Err(lacking) = place_all(&self.needs(roles.iter(), now), &IDLE_CLUSTER) else { return Ok(()) };
         Err(Refusal::NoSuchNode(format!(
             "the roles do not fit together, even on idle nodes: none are left for the role {}; request less, or see \
              `ff node ls`",
