@@ -231,7 +231,10 @@ async function measure(link) {
     meter.on("Network.loadingFinished", ({ encodedDataLength }) => (bytes += encodedDataLength));
     const began = performance.now();
     await page.goto(new URL(path, link).href, { waitUntil: "commit" });
-    await page.locator("main table, main .pool").first().waitFor();
+    // A locator looks only every 500 ms, so the page looks in each frame.
+    await page.evaluate(async () => {
+      while (!document.querySelector("main table, main .pool")?.checkVisibility()) await new Promise(requestAnimationFrame);
+    });
     const took = performance.now() - began;
     console.log(`  ${path.padEnd(10)} ${took.toFixed(0).padStart(5)} ms ${(bytes / 1000).toFixed(0).padStart(5)} KB`);
     if (took > MAX_MS || bytes > MAX_BYTES) faults.push(`the first view of ${path} is too slow or too large`);
