@@ -16,7 +16,6 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import permutations
-from traceback import walk_stack
 from typing import Any, NamedTuple
 
 import numpy
@@ -34,7 +33,7 @@ from .replicas import persistent_buffers
 from .rules import SAME_NOISE, not_equal
 from .terms import Kind, Scalars, Size, find_terms
 from .tree import Flat, count_samples, local, map_tensors, tensors, total_bytes
-from .variables import GENERATORS, GLOBAL_GENERATORS, find_paths, restored
+from .variables import GENERATORS, GLOBAL_GENERATORS, callers, find_paths, restored
 from .weighting import Weighting
 from .world import gather, restored_generators
 
@@ -111,7 +110,7 @@ class _Repeatable(Scalars):
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = getattr(function, "__name__", "")
         if not self.compiled and any(isinstance(each, torch.Tensor) and not each.requires_grad for each in args):
-            self.compiled = any(frame.f_code.co_name == "compile_wrapper" for frame, _ in walk_stack(None))
+            self.compiled = any(frame.f_code.co_name == "compile_wrapper" for frame in callers())
         if "dropout" in name and args:
             return args[0]
         if kwargs and "dropout_p" in kwargs:
