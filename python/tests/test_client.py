@@ -95,6 +95,7 @@ for step in range((checkpoints.load(state) or 0) + 1, 4 if is_first else 6):
 """
 
 
+@pytest.mark.slow
 def test_each_checkpoint_gets_one_job_and_outlasts_its_retention(tmp_path):
     import torch
     from firefly.checkpoint import Checkpoints

@@ -28,6 +28,7 @@ def test_every_requested_package_is_pinned(python: str) -> None:
 
 
 @pytest.mark.parametrize(("installed", "expected"), [("1.0", "2.0"), ("1.0+cpu", "1.0+cpu"), ("0.9", "0.9")])
+@pytest.mark.slow
 def test_new_pins_are_installed_once_and_keep_a_custom_torch(tmp_path: Path, installed: str, expected: str) -> None:
     (tmp_path / "deploy").mkdir()
     setup = shutil.copy(ROOT / "deploy/setup.sh", tmp_path / "deploy")

@@ -30,6 +30,7 @@ def test_a_trainer_learns_on_two_ranks(module, plan):
     assert "\n4 steps, " in output and "steps" not in other
 
 
+@pytest.mark.slow
 def test_a_trainer_is_bitwise_reproducible_on_one_rank_and_on_two():
     train = trained("digits", "--plan", "reproducible microbatch=8", "--steps", "4", "--batch", "32")
     one, two = run(1, train)[0], run(2, train)[0]

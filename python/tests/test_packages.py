@@ -60,6 +60,7 @@ def files(root: Path) -> set[str]:
     return {f"/{path.relative_to(root)}" for path in root.rglob("*") if path.is_symlink() or path.is_file()}
 
 
+@pytest.mark.slow
 def test_the_archive_installs_upgrades_and_removes_only_its_own_files(tmp_path: Path) -> None:
     machine = tmp_path / "machine"
     kept = {"/etc/firefly/secret", "/usr/local/bin/other", "/var/lib/firefly/meta/log"}
@@ -127,6 +128,7 @@ def test_dependencies_that_ubuntu_cannot_satisfy() -> None:
     assert [problem.split()[2] for problem in problems] == ["libc6", "libfuse3-4:"]
 
 
+@pytest.mark.slow
 def test_notices_cover_the_linked_crates_and_their_bundled_code(tmp_path: Path) -> None:
     def titles(crate: str) -> set[tuple[str, str]]:
         run(sys.executable, NOTICES, tmp_path, crate)

@@ -8,6 +8,7 @@ prints the errors and the memory of all plans, or of the given ones.
 import sys
 from functools import partial
 
+import pytest
 import torch
 import torch._dynamo  # DDP imports it at its first use, which is slow: once here instead of in every rank
 import torch.distributed as dist
@@ -120,6 +121,7 @@ def test_two_ranks_train_as_one_under_every_plan():
             assert half[kind] < number < 1.05 * half[kind]
 
 
+@pytest.mark.slow
 def test_four_ranks_train_as_one_under_combined_plans():
     def body(rank):
         return compare(FOUR, UNEVEN) | compare(["dp=2 tp=2", "dp=2 tp=2 zero=3"], SAME_SHAPE, blocks=(True,))
@@ -135,6 +137,7 @@ def test_bf16_trains_as_one_process_within_its_tolerance():
     run(2, lambda rank: compare(["ep=2"], UNEVEN, torch.bfloat16, experts=4))
 
 
+@pytest.mark.slow
 def test_clipping_covers_experts_on_another_mesh():
     run(4, lambda rank: compare(["ep=2 zero=3"], UNEVEN, experts=4))
 

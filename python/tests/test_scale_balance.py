@@ -173,6 +173,7 @@ def test_biases_survive_a_resume_and_the_export(family, tmp_path):
     run(2, body)
 
 
+@pytest.mark.slow
 def test_a_resume_keeps_the_load_of_accumulated_batches(tmp_path):
     def train_until(plan, start, batches, directory):
         job = scale.start(plan)
@@ -195,6 +196,7 @@ def test_a_resume_keeps_the_load_of_accumulated_batches(tmp_path):
     run(2, body)
 
 
+@pytest.mark.slow
 def test_a_resume_keeps_the_load_of_a_skipped_step(tmp_path):
     def train_until(start, epochs, directory):
         job = scale.start("dp=2")
@@ -217,6 +219,7 @@ def test_a_resume_keeps_the_load_of_a_skipped_step(tmp_path):
     run(2, body)
 
 
+@pytest.mark.slow
 def test_reproducible_counts_each_microbatch_once():
     def body(rank):
         for start in published("DeepSeek-V3"), Own():

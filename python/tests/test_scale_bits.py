@@ -78,6 +78,7 @@ def train(plan, steps, dtype=torch.float32, net=Net, directory=None, microbatch=
     return run.digest()
 
 
+@pytest.mark.slow
 def test_results_are_bitwise_identical_on_any_number_of_ranks():
     def all_plans(rank):
         every = [("", torch.float32), ("fsdp", torch.float32), ("", torch.bfloat16), ("fsdp", torch.bfloat16)]

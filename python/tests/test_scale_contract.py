@@ -171,6 +171,7 @@ def tasks(numbers):
     return [{"x": x, "task": task} for (x, _), task in zip(pairs(len(numbers)), numbers, strict=True)]
 
 
+@pytest.mark.slow
 def test_ranks_may_use_different_parameters():
     def body(rank):
         case = Case(Heads, tasks([2, 2, 0, 0, 1, 1, 1, 1] + [0] * 4 + [1] * 4 + [1] * 8), 8, clip=1.0)
@@ -207,6 +208,7 @@ class Encoder(nn.Module):
         return self.first(x)
 
 
+@pytest.mark.slow
 def test_methods_other_than_forward_train_or_are_refused():
     def halves(model, batch):
         return functional.mse_loss(model.forward_head(model.forward_features(batch[0])), batch[1])

@@ -85,6 +85,7 @@ def distil(plan, directory=None, stop=None, rank=0):
     return outputs(model, *averages), own.random()
 
 
+@pytest.mark.slow
 def test_an_average_and_generators_resume_on_other_ranks(tmp_path):
     def draw(seed, number):
         generator = random.Random(seed)
@@ -243,6 +244,7 @@ def test_a_model_is_copied_after_sharding(tmp_path):
     torch.testing.assert_close(resumed, wanted)
 
 
+@pytest.mark.slow
 def test_an_averaged_model_follows_sharded_parameters():
     def body(rank):
         for plan in "zero=3", "tp=2":
@@ -327,7 +329,7 @@ def counting(plan, directory=None, stop=None, limit=9):
     return outputs(model), step, best, total, progress.worse, limit, _seen
 
 
-@pytest.mark.parametrize("stop", [2, 6, 7])
+@pytest.mark.parametrize("stop", [6, *(pytest.param(stop, marks=pytest.mark.slow) for stop in (2, 7))])
 def test_a_resumed_script_continues_with_its_own_numbers_and_tensors(tmp_path, stop):
     def resumed(rank):
         *found, seen = counting("dp=3", tmp_path)

@@ -94,6 +94,7 @@ def masked(loss):
     return lambda output, target: loss(errors(output, target) * (target > 0).float(), (target > 0).float())
 
 
+@pytest.mark.slow
 def test_sums_and_masked_means_in_other_forms_equal_one_process():
     losses = {
         "Python sum": lambda y, t: 0.07 * sum(each_sample(y, t)),

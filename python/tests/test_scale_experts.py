@@ -141,6 +141,7 @@ class Model(nn.Module):
         return self.layers(inputs)
 
 
+@pytest.mark.slow
 def test_every_plan_with_experts():
     """Experts with replicas, with ZeRO, and in a pipeline."""
 

@@ -543,6 +543,7 @@ def switched(plan, setting, manual=False, loss=F.mse_loss, wrap=lambda model: mo
     return running
 
 
+@pytest.mark.slow
 def test_mixing_between_two_trials_is_refused(monkeypatch):
     def sixth(mixes):
         return lambda step: {"mixes": mixes if step == 5 else None}

@@ -220,6 +220,7 @@ def check_with_evaluation(name, plan):
         raise AssertionError(f"{name} under {plan}") from error
 
 
+@pytest.mark.slow
 def test_results_of_earlier_stages_reach_the_loss():
     def body(rank):
         for name in MODELS:

@@ -53,7 +53,9 @@ def needs_root_and_fuse():
         pytest.skip("the tutorials need root and FUSE")
 
 
-@pytest.mark.parametrize("name", ["tutorial-operator.md", "tutorial-researcher.md"])
+@pytest.mark.parametrize(
+    "name", [pytest.param("tutorial-operator.md", marks=pytest.mark.slow), "tutorial-researcher.md"]
+)
 def test_tutorial(name, tmp_path):
     follow((ROOT / "docs" / name).read_text(encoding="utf-8"), tmp_path)
 

@@ -23,6 +23,7 @@ def accept(directory, *arguments, launcher=(), **variables):
     return result, json.loads((directory / "firefly-acceptance.json").read_text())
 
 
+@pytest.mark.slow
 def test_one_node_passes_and_reports_no_speed_of_the_stand_in(tmp_path):
     result, report = accept(tmp_path, "--ranks", "2", "all_reduce", "killed_rank", "routes", FIREFLY_INSTALL_AS="nccl")
     assert result.returncode == 0 and report["passed"], result.stdout

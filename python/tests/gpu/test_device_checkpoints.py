@@ -77,6 +77,7 @@ def train(state, batch):
     return loss.detach()
 
 
+@pytest.mark.slow
 def test_each_plan_loads_what_another_has_saved(tmp_path):
     def body(rank, wrap, step):
         standin.set_delays(rank + step)

@@ -55,6 +55,7 @@ def test_uneven_batches_have_the_losses_and_gradients_of_one_process():
 
 
 @pytest.mark.parametrize("plan", ["", pytest.param("zero=3", marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_reproducible_selects_ffreduce_and_gives_one_digest(plan):
     def body(rank):
         run = scale.start(f"reproducible microbatch=2 {plan}")
@@ -71,6 +72,7 @@ def test_reproducible_selects_ffreduce_and_gives_one_digest(plan):
 
 
 @pytest.mark.parametrize("plan", ["dp=2", "zero=3"])
+@pytest.mark.slow
 def test_grad_scaler_skips_the_step_of_a_fused_optimizer_after_an_overflow(plan):
     def body(rank):
         run = scale.start(plan)

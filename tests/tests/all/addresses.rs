@@ -50,7 +50,8 @@ fn await_node(program: &Path, state: &Path, address: &str) {
 }
 
 #[test]
-fn named_machines_follow_their_addresses() {
+#[ignore = "slow"]
+fn slow_named_machines_follow_their_addresses() {
     let Some(lab) = Lab::enter(&[2, 3]) else { return };
     let scratch = tempfile::tempdir().unwrap();
     let dir = scratch.path();

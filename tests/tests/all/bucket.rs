@@ -21,7 +21,8 @@ fn is_fresh(cluster: &Cluster) -> bool {
 }
 
 #[test]
-fn an_s3_backup_catches_up_after_an_outage_and_restores_lost_servers() {
+#[ignore = "slow"]
+fn slow_an_s3_backup_catches_up_after_an_outage_and_restores_lost_servers() {
     let cluster = Cluster::laid_out(&Shape { port_base: 0, ..Shape::default() });
     let Some(mut server) = S3::start(&cluster.dir().join("s3")) else { return };
     let endpoint = server.endpoint();

@@ -21,7 +21,8 @@ fn put(path: &Path, at: u64, bytes: &[u8]) {
 }
 
 #[test]
-fn a_clone_shares_its_data_until_one_side_is_written() {
+#[ignore = "slow"]
+fn slow_a_clone_shares_its_data_until_one_side_is_written() {
     let mut cluster =
         Cluster::start_shape(&Shape { port_base: 0, storage_servers: 2, agents: 0, ..Shape::default() });
     let (here, there) = (cluster.mount(), cluster.mount());

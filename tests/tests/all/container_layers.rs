@@ -112,7 +112,8 @@ fn without_id_mapping_the_user_owns_the_image_or_is_told_why_not() {
 }
 
 #[test]
-fn an_image_stays_mounted_until_it_is_removed_or_fs3_is_unmounted() {
+#[ignore = "slow"]
+fn slow_an_image_stays_mounted_until_it_is_removed_or_fs3_is_unmounted() {
     if !is_supported() {
         return;
     }

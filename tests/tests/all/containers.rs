@@ -222,7 +222,8 @@ srun --container-mounts=tmpfs:/fast:size=1m+noexec,umount:/tmp,umount:$PWD sh -c
 }
 
 #[test]
-fn a_job_keeps_its_image_when_the_name_moves_and_the_agent_restarts() {
+#[ignore = "slow"]
+fn slow_a_job_keeps_its_image_when_the_name_moves_and_the_agent_restarts() {
     if !is_supported() {
         return;
     }
@@ -284,7 +285,8 @@ for step in range(first + 1, 10**9):
 "#;
 
 #[test]
-fn a_ddp_job_in_an_image_is_preempted_resumes_with_its_code_and_can_be_entered() {
+#[ignore = "slow"]
+fn slow_a_ddp_job_in_an_image_is_preempted_resumes_with_its_code_and_can_be_entered() {
     let Some(python) = python().filter(|_| is_supported()) else { return };
     let (cluster, mount) = mounted_cluster();
     // torch is mounted, because copying it into an image takes minutes. tests/bench/containers.py does that.

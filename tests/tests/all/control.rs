@@ -31,7 +31,8 @@ pub(crate) fn leader(cluster: &Cluster, role: &str) -> String {
 }
 
 #[test]
-fn a_new_leader_has_the_job_logs_and_leadership_can_be_transferred() {
+#[ignore = "slow"]
+fn slow_a_new_leader_has_the_job_logs_and_leadership_can_be_transferred() {
     let mut cluster = Cluster::laid_out(&Shape { port_base: 0, control: 3, ..Shape::default() });
     cluster.ff(&["up"]).ok();
     for role in ROLES {
@@ -154,7 +155,8 @@ fn configure_member(cluster: &Cluster, role: &str, id: u64, at: SocketAddr, peer
 const DISCOVERY_TIME: Duration = Duration::from_secs(7);
 
 #[test]
-fn a_cluster_grows_from_one_member_to_three_and_survives_the_loss_of_the_first() {
+#[ignore = "slow"]
+fn slow_a_cluster_grows_from_one_member_to_three_and_survives_the_loss_of_the_first() {
     let mut cluster = Cluster::start();
     let mount = cluster.mount();
     std::fs::write(mount.join("before"), "one").unwrap();

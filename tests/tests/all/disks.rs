@@ -196,7 +196,8 @@ fn an_outdated_last_replica_keeps_its_chains_down_until_a_survivor_is_promoted()
 }
 
 #[test]
-fn a_directory_that_is_not_the_servers_disk_is_refused_until_it_is_accepted() {
+#[ignore = "slow"]
+fn slow_a_directory_that_is_not_the_servers_disk_is_refused_until_it_is_accepted() {
     let disk = Disk::new(512 * MIB, false);
     let lab = Lab::laid_out(3, 1);
     std::os::unix::fs::symlink(disk.path(), lab.dir(3)).unwrap();

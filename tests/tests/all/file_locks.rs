@@ -68,7 +68,8 @@ fn signal(process: i32, signal: i32) {
 }
 
 #[test]
-fn programs_on_two_nodes_lock_as_on_one_disk() {
+#[ignore = "slow"]
+fn slow_programs_on_two_nodes_lock_as_on_one_disk() {
     let mut cluster = cluster();
     let (a, b) = (cluster.mount(), cluster.mount());
     for name in ["as_local", "count", "database", "ends"] {

@@ -77,7 +77,8 @@ impl Site {
 const CONTROL: &str = "manager,meta,scheduler";
 
 #[test]
-fn a_group_is_founded_once_and_a_failed_member_restarts_in_place() {
+#[ignore = "slow"]
+fn slow_a_group_is_founded_once_and_a_failed_member_restarts_in_place() {
     let Some(_lab) = Lab::enter(&[]) else { return };
     let mut site = Site::start(&[CONTROL, CONTROL, &format!("{CONTROL},storage")]);
     site.ff(&["store", "add"]).ok();

@@ -176,7 +176,8 @@ fn a_node_with_root_squash_runs_a_private_image() {
 }
 
 #[test]
-fn users_import_and_remove_their_own_images_through_a_node() {
+#[ignore = "slow"]
+fn slow_users_import_and_remove_their_own_images_through_a_node() {
     if !is_supported() {
         return;
     }

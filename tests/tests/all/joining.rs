@@ -130,7 +130,8 @@ fn three_commands_make_a_replicated_cluster_and_bad_input_changes_nothing() {
 }
 
 #[test]
-fn two_machines_without_a_backup_lose_nothing_with_a_system_disk() {
+#[ignore = "slow"]
+fn slow_two_machines_without_a_backup_lose_nothing_with_a_system_disk() {
     let Some(lab) = Lab::enter(&[2, 3]) else { return };
     let scratch = tempfile::tempdir().unwrap();
     let [first, second] = [2, 3].map(|n| Host::install(&lab, n, scratch.path()));

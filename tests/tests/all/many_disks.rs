@@ -174,7 +174,8 @@ fn while_writing(file: &Path, work: impl FnOnce()) -> Duration {
 }
 
 #[test]
-fn files_stay_readable_and_writable_when_a_machine_is_lost() {
+#[ignore = "slow"]
+fn slow_files_stay_readable_and_writable_when_a_machine_is_lost() {
     let Some(mut site) = Site::start() else { return };
     let hosts: BTreeSet<String> = site.listed_disks().iter().map(|disk| disk["host"].to_string()).collect();
     assert_eq!(hosts.len(), 3);
@@ -212,7 +213,8 @@ fn files_stay_readable_and_writable_when_a_machine_is_lost() {
 }
 
 #[test]
-fn a_failed_disk_is_rebuilt_and_replaced_while_its_server_runs() {
+#[ignore = "slow"]
+fn slow_a_failed_disk_is_rebuilt_and_replaced_while_its_server_runs() {
     let Some(site) = Site::start() else { return };
     site.write("file", 1);
     while_writing(&site.path("busy"), || {

@@ -50,7 +50,8 @@ fn group<'a>(stacks: &'a Value, function: &str) -> Option<&'a Value> {
 }
 
 #[test]
-fn stacks_show_what_each_task_waits_for_and_disturb_none() {
+#[ignore = "slow"]
+fn slow_stacks_show_what_each_task_waits_for_and_disturb_none() {
     let cluster = Cluster::start();
     std::fs::write(cluster.dir().join("waiter.py"), WAITER).unwrap();
     let submit = "export KEY=a-secret-value FIREFLY_SECRET_ENV=KEY; mkfifo $KEY.fifo
@@ -118,7 +119,8 @@ fn an_unchanged_trainer_shows_its_steps_and_its_blocked_loader() {
 }
 
 #[test]
-fn the_results_of_a_sweep_name_its_winner() {
+#[ignore = "slow"]
+fn slow_the_results_of_a_sweep_name_its_winner() {
     const SWEEP: &str = r#"import sys, torch
 from torch.utils.tensorboard import SummaryWriter
 weight, writer = torch.ones(1, requires_grad=True), SummaryWriter()
@@ -148,7 +150,8 @@ for step in range(3):
 }
 
 #[test]
-fn the_results_of_a_job_include_the_metrics_of_its_last_rank() {
+#[ignore = "slow"]
+fn slow_the_results_of_a_job_include_the_metrics_of_its_last_rank() {
     const REPORT: &str = "import os; from firefly import job; job.report(**{'loss' + os.environ['RANK']: 1})";
     let Some(python) = python() else { return };
     let cluster = Cluster::start();
@@ -174,7 +177,8 @@ fn a_trainer_that_has_lost_the_probe_is_reported() {
 }
 
 #[test]
-fn containers_and_steps_get_the_probe_and_keep_their_own_pythonpath() {
+#[ignore = "slow"]
+fn slow_containers_and_steps_get_the_probe_and_keep_their_own_pythonpath() {
     if !is_supported() {
         return;
     }

@@ -386,7 +386,8 @@ fn print(rows: &[(String, Row)]) {
 }
 
 #[test]
-fn a_leader_failure_loses_nothing_acknowledged_and_clients_wait_briefly() {
+#[ignore = "slow"]
+fn slow_a_leader_failure_loses_nothing_acknowledged_and_clients_wait_briefly() {
     let faults = ["killed", "partitioned", "paused and resumed"];
     let all = faults.iter().flat_map(|fault| ROLES.map(|role| (*fault, role)));
     let all: Vec<(&str, &str)> = all.collect();

@@ -126,7 +126,8 @@ impl Site {
 }
 
 #[test]
-fn every_command_reads_every_form_of_a_path_alike() {
+#[ignore = "slow"]
+fn slow_every_command_reads_every_form_of_a_path_alike() {
     let site = Site::start();
     site.sh("ff backup init; ff fs snapshot create /shared old; ff fs trash on /shared
         touch $M/shared/deleted; rm $M/shared/deleted")
@@ -149,7 +150,8 @@ fn every_command_reads_every_form_of_a_path_alike() {
 }
 
 #[test]
-fn every_command_refuses_a_path_that_is_not_in_fs3() {
+#[ignore = "slow"]
+fn slow_every_command_refuses_a_path_that_is_not_in_fs3() {
     let (site, mut faults) = (Site::start(), Vec::new());
     for (form, cause) in REFUSED {
         for (command, _) in COMMANDS {
@@ -164,7 +166,8 @@ fn every_command_refuses_a_path_that_is_not_in_fs3() {
 }
 
 #[test]
-fn destructive_commands_stay_where_the_shell_would() {
+#[ignore = "slow"]
+fn slow_destructive_commands_stay_where_the_shell_would() {
     let mut site = Site::start();
     let second = site.cluster.mount();
     let moved = format!("mv {0}/project/a {0}/project/b; mkdir -p {0}/project/a/x", second.display());

@@ -138,6 +138,7 @@ fn a_second_user_finds_nothing_under_a_permissive_umask() {
 }
 
 #[test]
-fn a_second_user_finds_nothing_under_a_strict_umask() {
+#[ignore = "slow"]
+fn slow_a_second_user_finds_nothing_under_a_strict_umask() {
     a_second_user_finds_nothing("077");
 }

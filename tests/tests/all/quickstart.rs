@@ -86,7 +86,8 @@ fn slow_torch_shows_everything() {
 }
 
 #[test]
-fn ctrl_c_in_mid_run_leaves_nothing_behind() {
+#[ignore = "slow"]
+fn slow_ctrl_c_in_mid_run_leaves_nothing_behind() {
     let Some(digits) = digits() else { return };
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("qs");

@@ -22,7 +22,8 @@ fn json_of(cluster: &Cluster, args: &[&str]) -> Value {
 }
 
 #[test]
-fn a_schedule_repairs_damaged_files_and_recovers_a_single_machine() {
+#[ignore = "slow"]
+fn slow_a_schedule_repairs_damaged_files_and_recovers_a_single_machine() {
     let shape = Shape { port_base: 0, storage_servers: 1, replication: 1, agents: 0, ..Shape::default() };
     let mut cluster = Cluster::start_shape(&shape);
     let (mount, outside) = (cluster.mount(), tempfile::tempdir().unwrap());

@@ -6,7 +6,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 #[test]
-fn python_reads_through_a_shared_memory_ring() {
+#[ignore = "slow"]
+fn slow_python_reads_through_a_shared_memory_ring() {
     let Some(python) = python() else { return };
     let mut cluster = Cluster::start();
     let directory = cluster.mount().join("pytest");

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 #[test]
-fn the_files_of_ff_init_make_a_cluster_and_mount_finds_it() {
+#[ignore = "slow"]
+fn slow_the_files_of_ff_init_make_a_cluster_and_mount_finds_it() {
     let Some(lab) = Lab::enter(&[2, 3]) else { return };
     let scratch = tempfile::tempdir().unwrap();
     let dir = scratch.path();

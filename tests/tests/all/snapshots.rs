@@ -46,7 +46,8 @@ fn a_rerun_starts_clean_keeps_the_first_results_and_takes_overrides() {
 }
 
 #[test]
-fn a_snapshot_gets_the_output_of_its_dependencies_or_is_refused() {
+#[ignore = "slow"]
+fn slow_a_snapshot_gets_the_output_of_its_dependencies_or_is_refused() {
     if !is_supported() {
         return;
     }
@@ -206,7 +207,8 @@ fn uv_in_a_snapshot_leaves_the_original_environment_alone() {
 }
 
 #[test]
-fn editable_installs_lead_to_the_snapshot_and_a_job_cannot_repoint_them() {
+#[ignore = "slow"]
+fn slow_editable_installs_lead_to_the_snapshot_and_a_job_cannot_repoint_them() {
     let Some(tools) = python_tools().filter(|_| is_supported()) else { return };
     let (cluster, mount) = mounted_cluster();
     let (env, project) = (cluster.dir().join("env").display().to_string(), mount.join("project"));
@@ -300,7 +302,8 @@ fn a_restart_refuses_code_that_it_reaches_indirectly() {
 }
 
 #[test]
-fn a_restart_refuses_edited_code_until_the_job_is_requeued() {
+#[ignore = "slow"]
+fn slow_a_restart_refuses_edited_code_until_the_job_is_requeued() {
     if !is_supported() {
         return;
     }

@@ -12,7 +12,8 @@ use std::path::Path;
 use std::process::Command;
 
 #[test]
-fn a_full_disk_rejects_writes_but_allows_deletes_and_restarts() {
+#[ignore = "slow"]
+fn slow_a_full_disk_rejects_writes_but_allows_deletes_and_restarts() {
     let mut up = SmallCluster::new(500 * MIB);
     let new = up.disk.usage().0;
     assert!(new < 120 * MIB, "a new cluster takes {} MiB", new / MIB);

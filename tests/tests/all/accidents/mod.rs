@@ -188,7 +188,8 @@ fn survive(sizes: &Sizes) -> (Duration, &'static str) {
 }
 
 #[test]
-fn one_users_mistakes_do_not_end_another_users_jobs() {
+#[ignore = "slow"]
+fn slow_one_users_mistakes_do_not_end_another_users_jobs() {
     if is_supported() {
         survive(&Sizes::QUICK);
     }

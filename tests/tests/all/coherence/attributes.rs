@@ -200,7 +200,8 @@ fn links_are_counted_alike_on_both_nodes() {
 
 /// Link counts stay exact while a mount defers removals under a delegation.
 #[test]
-fn links_are_counted_right_while_a_program_removes_many_names() {
+#[ignore = "slow"]
+fn slow_links_are_counted_right_while_a_program_removes_many_names() {
     on_two_nodes(|here, there| {
         // Created on the other node, so that this kernel must look up each name: once in order, once out of
         // order.

@@ -362,7 +362,8 @@ fn one_of_two_texts_is_there_when_both_nodes_write_a_new_file_at_once() {
 }
 
 #[test]
-fn every_file_is_listed_once_during_concurrent_creates_and_removals() {
+#[ignore = "slow"]
+fn slow_every_file_is_listed_once_during_concurrent_creates_and_removals() {
     on_two_nodes(|here, there| {
         let all: BTreeSet<String> = (0..400).map(|i| format!("kept {i:04}")).collect();
         all.iter().for_each(|name| drop(File::create(here.join(name)).unwrap()));

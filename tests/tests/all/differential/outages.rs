@@ -276,12 +276,14 @@ fn run(seed: u64, scripts: &[(&[Script], usize)]) {
 }
 
 #[test]
-fn blocked_and_killed_readers_delay_nobody_else() {
+#[ignore = "slow"]
+fn slow_blocked_and_killed_readers_delay_nobody_else() {
     run(seeds().next().unwrap(), &[(&READERS, 240)]);
 }
 
 #[test]
-fn blocked_and_killed_writers_delay_nobody_else() {
+#[ignore = "slow"]
+fn slow_blocked_and_killed_writers_delay_nobody_else() {
     run(seeds().next().unwrap(), &[(&SYNCHRONOUS_WRITERS, 90), (&BUFFERED_WRITERS, 60)]);
 }
 

@@ -18,7 +18,8 @@ const CREATE_TREE: &str = "mkdir tree; for d in {1..20}; do mkdir tree/$d; ln -s
 const DESCRIBE_TREE: &str = "find tree -printf '%p %y %m %n %T@ %l\\n' | sort; cat tree/*/* | cksum";
 
 #[test]
-fn a_tree_is_the_same_on_every_mount_and_survives_a_crash_after_a_sync() {
+#[ignore = "slow"]
+fn slow_a_tree_is_the_same_on_every_mount_and_survives_a_crash_after_a_sync() {
     let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let mut cluster = cluster();
     let local = cluster.dir().join("local");
@@ -43,7 +44,8 @@ fn a_tree_is_the_same_on_every_mount_and_survives_a_crash_after_a_sync() {
 }
 
 #[test]
-fn attributes_and_renames_after_a_close_reach_other_mounts() {
+#[ignore = "slow"]
+fn slow_attributes_and_renames_after_a_close_reach_other_mounts() {
     // Both set attributes by path after the close. rsync then renames each file out of another directory.
     const COPIES: [&str; 2] = [
         "python3 -c 'import shutil, sys; shutil.copytree(sys.argv[1], \"tree\", symlinks=True)' $source",

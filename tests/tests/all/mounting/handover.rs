@@ -449,7 +449,8 @@ fn of_two_nodes_that_rename_a_file_during_a_handover_one_succeeds() {
 }
 
 #[test]
-fn the_old_process_keeps_serving_when_the_new_one_fails() {
+#[ignore = "slow"]
+fn slow_the_old_process_keeps_serving_when_the_new_one_fails() {
     let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let (cluster, at, other) = two_mounts();
     let _unmounts = UnmountOnDrop(&cluster);

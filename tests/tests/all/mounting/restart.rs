@@ -34,7 +34,8 @@ fn await_end(cluster: &Cluster, at: &Path) {
 }
 
 #[test]
-fn a_killed_mount_comes_back_until_it_is_unmounted() {
+#[ignore = "slow"]
+fn slow_a_killed_mount_comes_back_until_it_is_unmounted() {
     let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = cluster();
     let _unmounts = UnmountOnDrop(&cluster);
