@@ -385,7 +385,11 @@ impl Core {
             let outside = self.nodes_not_reserved_for(&job.spec.reservation, now);
             barred.extend(outside.unwrap_or_else(|| self.nodes.keys().copied().collect()));
         }
-        if job.spec.names_nodes() || job.spec.container.is_some() || job.spec.needs_current_agent() {
+        // The census saves most jobs a visit to every node.
+        if job.spec.names_nodes()
+            || (job.spec.container.is_some() && self.census.has_nodes_without_images(&job.spec.group))
+            || (job.spec.needs_current_agent() && self.census.has_outdated_agents(&job.spec.group))
+        {
             barred.extend(self.nodes.values().filter(|n| !job.spec.wants(n)).map(|n| n.record.id));
         }
         barred

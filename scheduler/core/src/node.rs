@@ -165,6 +165,8 @@ struct Group {
     kinds: BTreeMap<Amount, usize>,
     /// The nodes with GPUs, by model.
     gpu_models: BTreeMap<String, usize>,
+    outdated: usize,
+    without_images: usize,
 }
 
 impl Census {
@@ -172,6 +174,8 @@ impl Census {
     pub(crate) fn add(&mut self, info: &NodeInfo) {
         let group = self.0.entry(info.group.clone()).or_default();
         group.all += 1;
+        group.outdated += usize::from(info.is_outdated);
+        group.without_images += usize::from(!info.can_run_images);
         *group.places.entry(info.place.clone()).or_default() += 1;
         *group.kinds.entry(info.amount()).or_default() += 1;
         if info.gpus > 0 {
@@ -183,6 +187,8 @@ impl Census {
     pub(crate) fn remove(&mut self, info: &NodeInfo) {
         let Some(group) = self.0.get_mut(&info.group) else { return };
         group.all -= 1;
+        group.outdated -= usize::from(info.is_outdated);
+        group.without_images -= usize::from(!info.can_run_images);
         one_less(&mut group.places, &info.place);
         one_less(&mut group.kinds, &info.amount());
         if info.gpus > 0 {
@@ -200,6 +206,14 @@ impl Census {
 
     pub(crate) fn has_several_gpu_models(&self, group: &str) -> bool {
         self.0.get(group).is_some_and(|g| g.gpu_models.len() > 1)
+    }
+
+    pub(crate) fn has_outdated_agents(&self, group: &str) -> bool {
+        self.0.get(group).is_some_and(|g| g.outdated > 0)
+    }
+
+    pub(crate) fn has_nodes_without_images(&self, group: &str) -> bool {
+        self.0.get(group).is_some_and(|g| g.without_images > 0)
     }
 
     /// Groups that nodes belong to; those that have not said have none, an empty name.
