@@ -148,6 +148,16 @@ fn a_role_gives_up_the_only_node_that_suits_another() {
 }
 
 #[test]
+fn roles_avoid_a_node_with_an_outdated_agent() {
+    for outdated in 1..=3 {
+        let mut b = bench_of(3, Policy::default(), |info, id| info.is_outdated = id == outdated);
+        let roles = b.submit_roles(shared(1, 4), shared(1, 4));
+        assert_eq!(b.states(roles), [Starting; 2]);
+        assert!(roles.iter().all(|role| b.nodes_of(*role) != [outdated]));
+    }
+}
+
+#[test]
 fn a_failed_server_restarts_alone_on_its_seat_until_its_limit() {
     let mut b = bench(2, Policy::default());
     let job @ [trainer, server] =
