@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from ._logging import get_logger
-from .client import Job, JobError, submit
+from .client import Job, JobError, _check_options, submit
 
 __all__ = ["CheckpointJobs"]
 
@@ -45,8 +45,8 @@ class CheckpointJobs:
         """
         if isinstance(command, str) or not any(_PLACEHOLDER in str(word) for word in command):
             raise ValueError(f"the command must be a list of words with {_PLACEHOLDER} in one, not {command!r}")
-        if shutil.which("ff") is None:
-            raise JobError("cannot submit jobs for checkpoints: the command `ff` is not in PATH; add its directory")
+        # A submission fails in the background, where it can only be logged.
+        _check_options(**options)
         self._command, self._name = list(map(str, command)), name
         self._options = {"workdir": os.getcwd(), **options}
         self._watched: dict[Path, Callable[[], None]] = {}

@@ -27,7 +27,7 @@ class JobError(RuntimeError):
     """A request was refused, or a job did not succeed. The message has the cause."""
 
 
-def _ff_job(*arguments: str, env: Mapping[str, str | None] | None = None, timeout: float | None = None) -> Any:
+def _ff_job(*arguments: str, env: Mapping[str, str | None] | None = None, timeout: float | None = None) -> str:
     """The JSON that a command prints. `wait` also prints it with the exit code of a job that has failed."""
     ff = shutil.which("ff")
     if ff is None:
@@ -46,7 +46,7 @@ def _ff_job(*arguments: str, env: Mapping[str, str | None] | None = None, timeou
         cause = json.loads(last)["error"] if last.startswith("{") else f"exit code {done.returncode}: {last}"
         raise JobError(f"`ff job {arguments[0]}` failed: {cause}")
     sys.stderr.write(done.stderr)
-    return json.loads(done.stdout)
+    return done.stdout
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class Job:
 
     def status(self) -> dict[str, Any]:
         """What `ff --json job status` shows, such as `state`, `reason` and `exit_code`."""
-        return _ff_job("status", self.id)
+        return json.loads(_ff_job("status", self.id))
 
     def wait(self, timeout: float | None = None) -> dict[str, Any]:
         """Waits for the job's end, and returns its status.
@@ -68,7 +68,7 @@ class Job:
         Raises `JobError` unless it has succeeded, and `TimeoutError` after `timeout` seconds. The job then continues.
         """
         try:
-            [status] = _ff_job("wait", self.id, timeout=timeout)
+            [status] = json.loads(_ff_job("wait", self.id, timeout=timeout))
         except subprocess.TimeoutExpired:
             raise TimeoutError(f"job {self.id} has not ended within {timeout} s, and continues") from None
         if status["state"] != "succeeded":
@@ -77,7 +77,7 @@ class Job:
 
     def results(self) -> list[dict[str, Any]]:
         """The `arguments` and the logged `metrics` so far, as one entry for each job of an array."""
-        return _ff_job("results", self.id)
+        return json.loads(_ff_job("results", self.id))
 
     def stop(self) -> None:
         """Stops the job, and waits for its end."""
@@ -94,11 +94,21 @@ def submit(command: Sequence[object], *, env: Mapping[str, object] | None = None
         raise TypeError(f"the command must be a list of words, not the text {command!r}; use shlex.split")
     # The values travel in the environment, because other users can read a command line.
     variables = {name: None if value is None else str(value) for name, value in (env or {}).items()}
+    flags = _flags({**options, "env": [name for name, value in variables.items() if value is not None]})
+    return Job(json.loads(_ff_job("submit", *flags, "--", *map(str, command), env=variables))["job"])
+
+
+def _check_options(env: object = None, **options: object) -> None:
+    """Refuses options that `submit` could not parse. It needs no scheduler, because `ff` stops at `--help`."""
+    _ff_job("submit", *_flags(options), "--help")
+
+
+def _flags(options: Mapping[str, object]) -> list[str]:
     flags = []
-    for name, given in {**options, "env": [name for name, value in variables.items() if value is not None]}.items():
+    for name, given in options.items():
         flag = "--" + name.replace("_", "-")
         values = given if isinstance(given, list | tuple) else [given]
         if len(values) > 1 and name in _COMMA_SEPARATED:
             values = [",".join(map(str, values))]
         flags += [flag if v is True else f"{flag}={v}" for v in values if v is not None and v is not False]
-    return Job(_ff_job("submit", *flags, "--", *map(str, command), env=variables)["job"])
+    return flags

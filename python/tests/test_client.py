@@ -157,6 +157,12 @@ def test_a_refused_job_keeps_its_checkpoint_for_the_next_run(tmp_path, caplog):
     assert released(tmp_path, "later")
 
 
+@pytest.mark.parametrize("option, cause", [({"gpu": 1}, "--gpu"), ({"memory": "lots"}, "not a size")])
+def test_an_invalid_option_of_checkpoint_jobs_is_refused_before_training(option, cause):
+    with pytest.raises(JobError, match=cause):
+        CheckpointJobs(["ls", "{checkpoint}"], env={"A": 1}, **option)
+
+
 TRANSFORMERS_TRAINER = """
 import sys, transformers
 from firefly.checkpoint_jobs import CheckpointJobs
