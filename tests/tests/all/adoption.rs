@@ -47,7 +47,8 @@ impl Site {
 }
 
 #[test]
-fn the_scheduler_works_on_a_shared_directory_and_gets_fs3_later() {
+#[ignore = "slow"]
+fn slow_the_scheduler_works_on_a_shared_directory_and_gets_fs3_later() {
     if !is_supported() {
         return;
     }

@@ -49,7 +49,8 @@ fn assert_nothing_remains(cluster: &Cluster) {
 }
 
 #[test]
-fn two_nodes_are_compared_with_the_disk_and_nothing_remains() {
+#[ignore = "slow"]
+fn slow_two_nodes_are_compared_with_the_disk_and_nothing_remains() {
     let cluster = Cluster::start();
     let file = cluster.dir().join("report.json");
     cluster.ff(&["fs", "trash", "on", "/"]).ok();

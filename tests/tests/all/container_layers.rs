@@ -18,7 +18,8 @@ fn run_as(cluster: &Cluster, token: &str, program: &str) -> Ran {
 }
 
 #[test]
-fn containers_that_fill_their_layers_get_enospc_and_leave_space_for_others() {
+#[ignore = "slow"]
+fn slow_containers_that_fill_their_layers_get_enospc_and_leave_space_for_others() {
     if !is_supported() {
         return;
     }

@@ -81,7 +81,8 @@ fn a_job_sees_its_image_and_gains_no_access_with_crun() {
 }
 
 #[test]
-fn a_job_sees_its_image_and_gains_no_access_with_runc() {
+#[ignore = "slow"]
+fn slow_a_job_sees_its_image_and_gains_no_access_with_runc() {
     if is_supported() {
         hide("crun");
         check_isolation();
@@ -124,7 +125,8 @@ fn the_gpu_driver_comes_from_its_cdi_specification() {
 }
 
 #[test]
-fn pyxis_options_and_hai_files_select_an_image() {
+#[ignore = "slow"]
+fn slow_pyxis_options_and_hai_files_select_an_image() {
     if !is_supported() {
         return;
     }
@@ -170,7 +172,8 @@ srun -n1 --container-image=other true 2>&1 | grep -o 'no image other'
 }
 
 #[test]
-fn a_container_gets_its_entrypoint_and_the_settings_of_pyxis_but_not_those_of_the_host() {
+#[ignore = "slow"]
+fn slow_a_container_gets_its_entrypoint_and_the_settings_of_pyxis_but_not_those_of_the_host() {
     if !is_supported() {
         return;
     }

@@ -74,7 +74,8 @@ fn slow_a_new_leader_has_the_job_logs_and_leadership_can_be_transferred() {
 }
 
 #[test]
-fn the_last_member_is_recovered_and_accepts_a_new_one() {
+#[ignore = "slow"]
+fn slow_the_last_member_is_recovered_and_accepts_a_new_one() {
     let mut cluster = Cluster::laid_out(&Shape { port_base: 0, control: 3, ..Shape::default() });
     cluster.ff(&["up"]).ok();
     let mount = cluster.mount();

@@ -238,7 +238,8 @@ fn a_crowd_of_writers_neither_stalls_a_server_nor_bloats_it() {
 }
 
 #[test]
-fn what_a_server_held_is_rebuilt_elsewhere_when_it_stays_away() {
+#[ignore = "slow"]
+fn slow_what_a_server_held_is_rebuilt_elsewhere_when_it_stays_away() {
     let mut cluster = Cluster::laid_out(&Shape { port_base: 0, storage_servers: 4, ..Shape::default() });
     cluster.configure("manager", |config| {
         // The least that the manager takes with its other times.

@@ -36,7 +36,8 @@ fn version(cluster: &Cluster, image: &str) -> String {
 }
 
 #[test]
-fn an_image_is_imported_once_from_any_source() {
+#[ignore = "slow"]
+fn slow_an_image_is_imported_once_from_any_source() {
     if !is_supported() {
         return;
     }
@@ -77,7 +78,8 @@ fn an_image_is_imported_once_from_any_source() {
 }
 
 #[test]
-fn a_failed_import_names_its_cause_and_leaves_nothing() {
+#[ignore = "slow"]
+fn slow_a_failed_import_names_its_cause_and_leaves_nothing() {
     if !is_supported() {
         return;
     }

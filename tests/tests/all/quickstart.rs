@@ -61,7 +61,8 @@ fn processes_naming(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn native_shows_everything_and_can_run_again() {
+#[ignore = "slow"]
+fn slow_native_shows_everything_and_can_run_again() {
     let Some(digits) = digits() else { return };
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("qs");

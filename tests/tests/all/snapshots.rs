@@ -174,7 +174,8 @@ fn python_tools() -> Option<String> {
 }
 
 #[test]
-fn uv_in_a_snapshot_leaves_the_original_environment_alone() {
+#[ignore = "slow"]
+fn slow_uv_in_a_snapshot_leaves_the_original_environment_alone() {
     let Some(tools) = python_tools().filter(|_| is_supported()) else { return };
     let (cluster, mount) = mounted_cluster();
     let text = format!(

@@ -174,7 +174,8 @@ fn interrupt(cluster: &Cluster, is_put: bool, from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_large_file_resumes_at_its_last_sync_unless_the_source_has_changed() {
+#[ignore = "slow"]
+fn slow_a_large_file_resumes_at_its_last_sync_unless_the_source_has_changed() {
     let cluster = small_cluster();
     let [source, back] = ["source", "back"].map(|name| cluster.dir().join(name));
     let (from, to) = (source.join("large"), back.join("large"));

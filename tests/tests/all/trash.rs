@@ -32,7 +32,8 @@ fn content(top: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
-fn deleted_files_can_be_restored_until_the_trash_is_emptied() {
+#[ignore = "slow"]
+fn slow_deleted_files_can_be_restored_until_the_trash_is_emptied() {
     let mut cluster =
         Cluster::start_shape(&Shape { port_base: 0, storage_servers: 2, agents: 0, ..Shape::default() });
     let (here, there) = (cluster.mount(), cluster.mount());

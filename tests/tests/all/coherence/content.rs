@@ -32,7 +32,8 @@ fn writer(path: &Path, commit: Commit) -> File {
 }
 
 #[test]
-fn an_acknowledged_write_replaces_the_cached_pages_of_the_other_node() {
+#[ignore = "slow"]
+fn slow_an_acknowledged_write_replaces_the_cached_pages_of_the_other_node() {
     const LENGTH: usize = 1_300_000;
     on_two_nodes(|here, there| {
         let mut rng = ChaCha8Rng::seed_from_u64(7);

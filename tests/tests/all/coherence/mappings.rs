@@ -12,7 +12,8 @@ fn writes_to_different_bytes_of_a_page_all_survive() {
 }
 
 #[test]
-fn writes_to_the_same_bytes_need_a_lock_or_a_sync() {
+#[ignore = "slow"]
+fn slow_writes_to_the_same_bytes_need_a_lock_or_a_sync() {
     ["counter_under_a_lock", "turns_with_a_sync", "same_bytes"].into_iter().for_each(run);
 }
 

@@ -330,7 +330,8 @@ fn one_of_two_concurrent_renames_fails() {
 
 /// Each rank writes `config.json`.
 #[test]
-fn one_of_two_texts_is_there_when_both_nodes_write_a_new_file_at_once() {
+#[ignore = "slow"]
+fn slow_one_of_two_texts_is_there_when_both_nodes_write_a_new_file_at_once() {
     on_two_nodes(|here, there| {
         let barrier = Barrier::new(2);
         // The kernel splits larger writes into several requests, and a truncation could fall between them.

@@ -31,7 +31,8 @@ fn a_pipeline_passes_results_between_nodes() {
 }
 
 #[test]
-fn two_nodes_alternate_on_one_git_repository() {
+#[ignore = "slow"]
+fn slow_two_nodes_alternate_on_one_git_repository() {
     with_nodes(|nodes| {
         let [one, other] = nodes.directory();
         let git = |directory: &Path, arguments: &[&str]| {
