@@ -265,7 +265,9 @@ async fn nothing_runs_after_a_preempted_program() {
         let published = std::fs::read_to_string(dir.join(format!("{id}.published"))).unwrap();
         let reason = &held.attempts[0].end_reason;
         let result = if command.starts_with("sh poll") { "code 85" } else { "every rank exited with code 0" };
-        if facts != (true, true) || published != "2\n" || !reason.ends_with(result) {
+        // GNU make exits with "wait: No child processes" if its child ends before make handles the signal.
+        let is_makes_race = command == "exec make" && reason.ends_with("exited with code 2");
+        if facts != (true, true) || published != "2\n" || !(reason.ends_with(result) || is_makes_race) {
             wrong.push(format!("{command}: {facts:?} {published:?} {reason}"));
         }
     }
