@@ -27,8 +27,12 @@ class JobError(RuntimeError):
     """A request was refused, or a job did not succeed. The message has the cause."""
 
 
-def _ff_job(*arguments: str, env: Mapping[str, str | None] | None = None, timeout: float | None = None) -> str:
+def _ff_job(*arguments: str, env: Mapping[str, str | None] | None = None, timeout: float | None = None) -> Any:
     """The JSON that a command prints. `wait` also prints it with the exit code of a job that has failed."""
+    return json.loads(_output(*arguments, env=env, timeout=timeout))
+
+
+def _output(*arguments: str, env: Mapping[str, str | None] | None = None, timeout: float | None = None) -> str:
     ff = shutil.which("ff")
     if ff is None:
         raise JobError("cannot reach the scheduler: the command `ff` is not in PATH; install it, or add its directory")
@@ -60,7 +64,7 @@ class Job:
 
     def status(self) -> dict[str, Any]:
         """What `ff --json job status` shows, such as `state`, `reason` and `exit_code`."""
-        return json.loads(_ff_job("status", self.id))
+        return _ff_job("status", self.id)
 
     def wait(self, timeout: float | None = None) -> dict[str, Any]:
         """Waits for the job's end, and returns its status.
@@ -68,7 +72,7 @@ class Job:
         Raises `JobError` unless it has succeeded, and `TimeoutError` after `timeout` seconds. The job then continues.
         """
         try:
-            [status] = json.loads(_ff_job("wait", self.id, timeout=timeout))
+            [status] = _ff_job("wait", self.id, timeout=timeout)
         except subprocess.TimeoutExpired:
             raise TimeoutError(f"job {self.id} has not ended within {timeout} s, and continues") from None
         if status["state"] != "succeeded":
@@ -77,7 +81,7 @@ class Job:
 
     def results(self) -> list[dict[str, Any]]:
         """The `arguments` and the logged `metrics` so far, as one entry for each job of an array."""
-        return json.loads(_ff_job("results", self.id))
+        return _ff_job("results", self.id)
 
     def stop(self) -> None:
         """Stops the job, and waits for its end."""
@@ -95,12 +99,12 @@ def submit(command: Sequence[object], *, env: Mapping[str, object] | None = None
     # The values travel in the environment, because other users can read a command line.
     variables = {name: None if value is None else str(value) for name, value in (env or {}).items()}
     flags = _flags({**options, "env": [name for name, value in variables.items() if value is not None]})
-    return Job(json.loads(_ff_job("submit", *flags, "--", *map(str, command), env=variables))["job"])
+    return Job(_ff_job("submit", *flags, "--", *map(str, command), env=variables)["job"])
 
 
 def _check_options(env: object = None, **options: object) -> None:
     """Refuses options that `submit` could not parse. It needs no scheduler, because `ff` stops at `--help`."""
-    _ff_job("submit", *_flags(options), "--help")
+    _output("submit", *_flags(options), "--help")
 
 
 def _flags(options: Mapping[str, object]) -> list[str]:
