@@ -233,7 +233,10 @@ async function measure(link) {
     await page.goto(new URL(path, link).href, { waitUntil: "commit" });
     // A locator looks only every 500 ms, so the page looks in each frame.
     await page.evaluate(async () => {
-      while (!document.querySelector("main table, main .pool")?.checkVisibility()) await new Promise(requestAnimationFrame);
+      while (!document.querySelector("main table, main .pool")?.checkVisibility()) {
+        if (performance.now() > 30_000) throw new Error(`${location.pathname} showed nothing within 30 s`);
+        await new Promise(requestAnimationFrame);
+      }
     });
     const took = performance.now() - began;
     console.log(`  ${path.padEnd(10)} ${took.toFixed(0).padStart(5)} ms ${(bytes / 1000).toFixed(0).padStart(5)} KB`);
