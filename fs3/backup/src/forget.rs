@@ -74,7 +74,7 @@ fn prepare(operation: &Operation, lock: Lock, removed: &[Backup], space: Space) 
         (operation.session(View { verifies_packs: true, ..View::default() })?, operation.location());
     let mut options = PruneOptions::default();
     // The library's delayed deletion replaces locks, and restic does not understand its marks.
-    (options.instant_delete, options.keep_delete) = (true, Span::new());
+    (options.instant_delete, options.keep_marked) = (true, Span::new());
     // It would keep packs whose date came from a wrong clock.
     options.keep_pack = Span::new().years(-1000);
     // Otherwise it buffers two chunks for each CPU.

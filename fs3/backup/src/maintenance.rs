@@ -45,8 +45,8 @@ fn survey(operation: &Operation) -> Result<Survey> {
     for file in operation.session(View::default())?.stream_files::<IndexFile>().concise()? {
         let (_, file) =
             file.concise().map_err(|error| anyhow!("cannot load the index: {error}; {REPAIR_ADVICE}"))?;
-        indexed
-            .extend(file.packs.iter().chain(&file.packs_to_delete).map(|pack| (*pack.id, pack.pack_size())));
+        let packs = file.packs.iter().chain(&file.packs_to_delete).chain(&file.packs_to_recover);
+        indexed.extend(packs.map(|pack| (*pack.id, pack.pack_size())));
     }
     let mut survey = Survey::default();
     for (id, size) in operation.location().list("data")? {
