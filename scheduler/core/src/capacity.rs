@@ -300,21 +300,21 @@ impl Capacity {
         self.pools(group, &ANYTHING).map(|pool| (&pool.kind.full, pool.in_service.values().sum()))
     }
 
-    /// The nodes that have so much left, for whomever they are kept.
-    pub(crate) fn with_room<'a>(&'a self, group: &str, each: &'a Amount) -> impl Iterator<Item = NodeId> {
-        let shelves = self.shelves(group, each, Kept::Claimed);
-        shelves.flat_map(|shelf| shelf.with_room(each)).flat_map(|(_, nodes)| nodes).copied()
+    /// The nodes that have so much left, in sets of nodes with equal free resources.
+    pub(crate) fn with_room<'a>(
+        &'a self,
+        group: &str,
+        each: &'a Amount,
+        reach: Kept,
+    ) -> impl Iterator<Item = &'a BTreeSet<NodeId>> {
+        self.shelves(group, each, reach).flat_map(|shelf| shelf.with_room(each)).map(|(_, nodes)| nodes)
     }
 
     /// The number of nodes that could take a seat now: a whole one if `whole`.
     pub(crate) fn available(&self, group: &str, each: &Amount, whole: bool, reach: Kept) -> usize {
         match whole {
             true => self.idle(group, each, reach),
-            false => self
-                .shelves(group, each, reach)
-                .flat_map(|s| s.with_room(each))
-                .map(|(_, nodes)| nodes.len())
-                .sum(),
+            false => self.with_room(group, each, reach).map(BTreeSet::len).sum(),
         }
     }
 

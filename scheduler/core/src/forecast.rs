@@ -43,7 +43,7 @@ pub struct ExpectedStart {
 /// The pending jobs that start within a dry run.
 pub type Forecast = BTreeMap<JobId, ExpectedStart>;
 
-/// A copy of the core that can run ahead on another thread.
+/// A copy of the core that can run ahead once, on another thread.
 pub struct DryRun {
     core: Core,
     now: Now,
@@ -125,7 +125,7 @@ impl Core {
 
 impl DryRun {
     /// The starts of the pending jobs, including those that wait for another job or for a time.
-    pub fn forecast(mut self) -> Forecast {
+    pub fn forecast(&mut self) -> Forecast {
         let is_pending = |id: &JobId| self.core.job(*id).is_some_and(|job| job.state == JobState::Pending);
         let pending =
             self.core.queue.jobs().chain(self.core.waiting.iter().copied().filter(is_pending)).collect();
@@ -134,7 +134,7 @@ impl DryRun {
     }
 
     /// The id and the start of a job, or of the first job of an array, if it were submitted now.
-    pub fn start_of_new(mut self, spec: JobSpec) -> Option<(JobId, ExpectedStart)> {
+    pub fn start_of_new(&mut self, spec: JobSpec) -> Option<(JobId, ExpectedStart)> {
         let spec =
             JobSpec { array: 0, array_numbers: String::new(), array_parallel: 0, pins: Vec::new(), ..spec };
         let decisions = self.core.step(Event::Submit { spec, key: String::new() }, self.now);
@@ -143,7 +143,7 @@ impl DryRun {
     }
 
     /// Runs until the `awaited` jobs have started. `decisions` are those of the first event.
-    fn run(mut self, mut awaited: BTreeSet<JobId>, mut decisions: Vec<Decision>) -> Forecast {
+    fn run(&mut self, mut awaited: BTreeSet<JobId>, mut decisions: Vec<Decision>) -> Forecast {
         let (mut forecast, mut positions, mut work) = (Forecast::new(), BTreeMap::new(), 0);
         for id in self.core.active.clone() {
             self.follow(id);

@@ -46,7 +46,7 @@ impl Core {
         }
         self.check_limits()?;
         self.check_reservations()?;
-        self.queue.check()?;
+        self.queue.check(|id| self.jobs.get(&id).map(|job| crate::queue::run_time(job, job.ran_ms)))?;
         self.capacity.check(self.nodes.values())
     }
 

@@ -15,6 +15,7 @@
 //! A third index lists them in each user's own order, for `own_order`.
 
 use crate::amount::Amount;
+use crate::baseline::{bucket, size};
 use crate::hardware::GpuModels;
 use crate::job::Job;
 use crate::order::{self, Key};
@@ -111,6 +112,15 @@ fn line(mut firsts: Vec<First>) -> Line {
 struct Shaped {
     shape: Shape,
     line: Line,
+    /// The number of its jobs with each run time. Counting them for each estimate would take milliseconds.
+    run_times: BTreeMap<RunTime, u32>,
+}
+
+/// The size class of a job, and the bucket of the time that it has run so far.
+pub(crate) type RunTime = (usize, usize);
+
+pub(crate) fn run_time(job: &Job, ran_ms: u64) -> RunTime {
+    (size(&job.spec), bucket(ran_ms))
 }
 
 /// The queue.
@@ -121,7 +131,7 @@ pub(crate) struct Queue {
     shape_ids: BTreeMap<Shape, ShapeId>,
     classes: BTreeMap<ClassId, Members>,
     class_ids: BTreeMap<Class, ClassId>,
-    entries: BTreeMap<JobId, (ClassId, Key)>,
+    entries: BTreeMap<JobId, (ClassId, Key, RunTime)>,
     /// The first job of each class, in all groups.
     own_order: BTreeMap<(Peers, OwnKey), ClassId>,
     /// Numbers given so far, to classes and shapes.
@@ -153,23 +163,23 @@ impl Queue {
     /// already.
     pub(crate) fn of<'a>(jobs: impl Iterator<Item = Applicant<'a>>, policy: &Policy) -> Self {
         let mut queue = Self::default();
-        let mut waiting: Vec<(Class, (Key, JobId))> = jobs
+        let mut waiting: Vec<(Class, (Key, JobId), RunTime)> = jobs
             .map(|applicant| {
-                let (class, tail) = queue.place(&applicant, policy);
-                (class, (tail, applicant.job.id))
+                let (class, tail, ran) = queue.place(&applicant, policy);
+                (class, (tail, applicant.job.id), ran)
             })
             .collect();
         waiting.sort_unstable();
         let mut entries = Vec::with_capacity(waiting.len());
         let mut classes = Vec::new();
         let mut firsts: BTreeMap<ShapeId, Vec<First>> = BTreeMap::new();
-        for members in waiting.chunk_by(|(a, _), (b, _)| a == b) {
-            let Some((class, (tail, job))) = members.first() else { continue };
+        for members in waiting.chunk_by(|(a, ..), (b, ..)| a == b) {
+            let Some((class, (tail, job), _)) = members.first() else { continue };
             queue.given += 1;
             let id = ClassId(queue.given);
             firsts.entry(class.shape).or_default().push((class.lane, class.turn, (*tail, *job, id)));
-            entries.extend(members.iter().map(|(_, (tail, job))| (*job, (id, *tail))));
-            let jobs = members.iter().map(|(_, entry)| *entry).collect();
+            entries.extend(members.iter().map(|(_, (tail, job), ran)| (*job, (id, *tail, *ran))));
+            let jobs = members.iter().map(|(_, entry, _)| *entry).collect();
             classes.push((id, Members { class: class.clone(), jobs }));
         }
         let mut groups: BTreeMap<String, Vec<First>> = BTreeMap::new();
@@ -194,7 +204,7 @@ impl Queue {
     pub(crate) fn insert(&mut self, applicant: &Applicant<'_>, policy: &Policy) {
         let job = applicant.job;
         self.remove(job.id);
-        let (class, tail) = self.place(applicant, policy);
+        let (class, tail, ran) = self.place(applicant, policy);
         let id = match self.class_ids.get(&class) {
             Some(id) => *id,
             None => {
@@ -205,14 +215,14 @@ impl Queue {
                 id
             }
         };
-        self.entries.insert(job.id, (id, tail));
+        self.entries.insert(job.id, (id, tail, ran));
         self.change(id, |jobs| {
             jobs.insert((tail, job.id));
         });
     }
 
-    /// The job's class, and its place in it.
-    fn place(&mut self, applicant: &Applicant<'_>, policy: &Policy) -> (Class, Key) {
+    /// The job's class, its place in it, and its run time, which is counted from now on.
+    fn place(&mut self, applicant: &Applicant<'_>, policy: &Policy) -> (Class, Key, RunTime) {
         let &Applicant { job, user, alone, slice } = applicant;
         let spec = &job.spec;
         let shape = Shape {
@@ -233,10 +243,14 @@ impl Queue {
                 self.given += 1;
                 let id = ShapeId(self.given);
                 self.shape_ids.insert(shape.clone(), id);
-                self.shapes.insert(id, Shaped { shape, line: Line::new() });
+                self.shapes.insert(id, Shaped { shape, line: Line::new(), run_times: BTreeMap::new() });
                 id
             }
         };
+        let ran = run_time(job, job.ran_ms);
+        if let Some(shaped) = self.shapes.get_mut(&shape) {
+            *shaped.run_times.entry(ran).or_default() += 1;
+        }
         let (lane, tail) = order::keys(policy, slice, job);
         let class = Class {
             lane,
@@ -250,12 +264,15 @@ impl Queue {
             user_rank: spec.user_rank,
             exchanged: (job.seniority() != job.id && job.attempts.is_empty()).then_some(job.id),
         };
-        (class, tail)
+        (class, tail, ran)
     }
 
     /// Takes a job out.
     pub(crate) fn remove(&mut self, id: JobId) {
-        let Some((class, tail)) = self.entries.remove(&id) else { return };
+        let Some((class, tail, ran)) = self.entries.remove(&id) else { return };
+        if let Some(shaped) = self.shape_of(class).and_then(|shape| self.shapes.get_mut(&shape)) {
+            shaped.run_times.entry(ran).and_modify(|jobs| *jobs -= 1);
+        }
         self.change(class, |jobs| {
             jobs.remove(&(tail, id));
         });
@@ -309,10 +326,15 @@ impl Queue {
         self.entries.len()
     }
 
-    /// All jobs, those of one lane and user together.
+    /// All jobs, in the order of their ids.
     pub(crate) fn jobs(&self) -> impl Iterator<Item = JobId> {
-        let members = self.class_ids.values().filter_map(|class| self.classes.get(class));
-        members.flat_map(|m| m.jobs.iter().map(|(_, job)| *job))
+        self.entries.keys().copied()
+    }
+
+    /// How many jobs of a group have each run time. A run time can occur several times.
+    pub(crate) fn run_times<'a>(&'a self, group: &'a str) -> impl Iterator<Item = (RunTime, u32)> {
+        let shapes = self.shapes(group).filter_map(|(id, _)| self.shapes.get(&id));
+        shapes.flat_map(|shaped| shaped.run_times.iter().map(|(ran, jobs)| (*ran, *jobs)))
     }
 
     /// Jobs of a group in the order in which they are served as long as nobody's `turn` changes.
@@ -374,7 +396,7 @@ impl Queue {
     }
 
     pub(crate) fn class_of(&self, id: JobId) -> Option<ClassId> {
-        self.entries.get(&id).map(|(class, _)| *class)
+        self.entries.get(&id).map(|(class, ..)| *class)
     }
 
     /// The classes of a group, each with its first job and how many it has.
@@ -451,15 +473,18 @@ impl Queue {
         Some((job, class))
     }
 
-    /// Whether the entries, the classes and the lines agree.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    /// Whether the entries, the classes and the lines agree, and the jobs have the run times that are counted.
+    pub(crate) fn check(&self, run_time_of: impl Fn(JobId) -> Option<RunTime>) -> Result<(), String> {
+        let mut run_times = BTreeMap::new();
         let members: usize = self.classes.values().map(|m| m.jobs.len()).sum();
         let mut expected: BTreeMap<&str, Line> = BTreeMap::new();
         for (id, Members { class, jobs }) in &self.classes {
             for (tail, job) in jobs {
-                if self.entries.get(job) != Some(&(*id, *tail)) {
+                let ran = run_time_of(*job).ok_or_else(|| format!("{job} is queued, but unknown"))?;
+                if self.entries.get(job) != Some(&(*id, *tail, ran)) {
                     return Err(format!("{job} is in the queue at two places or at a wrong one"));
                 }
+                *run_times.entry((class.shape, ran)).or_insert(0) += 1;
             }
             let Some(shaped) = self.shapes.get(&class.shape) else {
                 return Err(format!("a class of the queue has no shape: {class:?}"));
@@ -470,7 +495,7 @@ impl Queue {
             firsts.insert((*tail, *job, *id));
         }
         let mut by_shape: BTreeMap<&str, Line> = BTreeMap::new();
-        for Shaped { shape, line } in self.shapes.values() {
+        for Shaped { shape, line, .. } in self.shapes.values() {
             let all = by_shape.entry(&shape.group).or_default();
             for (lane, users) in line {
                 for (user, firsts) in users {
@@ -480,6 +505,12 @@ impl Queue {
         }
         let groups: BTreeMap<&str, &Line> = self.groups.iter().map(|(g, l)| (g.as_str(), l)).collect();
         let same = groups.len() == expected.len() && groups.iter().all(|(g, l)| expected.get(g) == Some(l));
+        let counted = self.shapes.iter().flat_map(|(id, shaped)| {
+            shaped.run_times.iter().filter(|(_, jobs)| **jobs > 0).map(|(ran, jobs)| ((*id, *ran), *jobs))
+        });
+        if !counted.eq(run_times) {
+            return Err("the queue has miscounted the run times of its jobs".into());
+        }
         if !same
             || by_shape != expected
             || members != self.entries.len()

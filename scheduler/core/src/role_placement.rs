@@ -58,7 +58,7 @@ impl View<'_> {
         let Some(left) = self.left else { return self.core.nodes.keys().copied().collect() };
         let attempts = left.iter().filter_map(|job| self.core.jobs.get(job)?.attempt());
         let mut nodes = Vec::from_iter(attempts.flat_map(|a| a.seats_held()).map(|seat| seat.node));
-        nodes.extend(self.core.capacity.with_room(need.group, &need.each));
+        nodes.extend(self.core.capacity.with_room(need.group, &need.each, Kept::Claimed).flatten());
         nodes.sort_unstable();
         nodes.dedup();
         nodes
@@ -66,15 +66,16 @@ impl View<'_> {
 }
 
 impl Need<'_> {
-    /// Chooses nodes, and books them in `booked`.
-    fn place(&self, view: &View<'_>, booked: &mut BTreeMap<NodeId, Node>) -> Option<Vec<NodeId>> {
+    /// Chooses nodes, and books them on copies in `booked`. A full node needs no copy.
+    fn place(&self, view: &View<'_>, booked: &mut BTreeMap<NodeId, Option<Node>>) -> Option<Vec<NodeId>> {
         let (core, has_left) = (view.core, |job| view.has_left(job));
         let (mut fitting, mut partly_used) = (Vec::new(), BTreeSet::new());
-        for id in view.candidates(self) {
+        for id in Some(view.candidates(self)).filter(|nodes| nodes.len() >= self.nodes)? {
             let is_usable = |s: &&Standing| s.kind.group == self.group && (view.is_open)(id, s);
             let Some(standing) = core.capacity.standing(id).filter(is_usable) else { continue };
             let free = match booked.get(&id) {
-                Some(node) => node.free(),
+                Some(Some(node)) => node.free(),
+                Some(None) => continue,
                 None => core.nodes.get(&id)?.free_without(has_left),
             };
             let is_idle = free.slots == standing.kind.full.slots;
@@ -92,13 +93,16 @@ impl Need<'_> {
             pack::sharing_gang(&places, self.nodes, self.job == STANDBYS, |id| partly_used.contains(&id))
         })?;
         for (id, node) in nodes.iter().filter_map(|id| core.nodes.get_key_value(id)) {
-            let node = booked.entry(*id).or_insert_with(|| {
+            if self.is_whole || self.each.slots == node.record.info.amount().slots {
+                booked.insert(*id, None);
+                continue;
+            }
+            let node = booked.entry(*id).or_default().get_or_insert_with(|| {
                 let mut copy = node.clone();
                 node.jobs().filter(|job| has_left(*job)).for_each(|job| copy.give_back(job));
                 copy
             });
-            let amount = if self.is_whole { node.record.info.amount() } else { self.each };
-            node.take(self.job, 0, amount, node.choose_gpus(&amount), self.is_whole);
+            node.take(self.job, 0, self.each, node.choose_gpus(&self.each), false);
         }
         Some(nodes)
     }
@@ -277,13 +281,12 @@ impl Core {
             Some(BTreeSet::from_iter(place_all(&needs, &view).ok()?.into_iter().flat_map(|(_, nodes)| nodes)))
         };
         // A search takes time for each job that leaves, and mostly few must.
-        let mut most = 1;
+        let (mut least, mut most) = (0, 1);
         while most < occupants.len() && without(&occupants[..most]).is_none() {
-            most *= 2;
+            (least, most) = (most + 1, most * 2);
         }
-        occupants.truncate(most);
-        let counts = Vec::from_iter(0..occupants.len());
-        occupants.truncate(counts.partition_point(|count| without(&occupants[..*count]).is_none()));
+        let counts = Vec::from_iter(least..most.min(occupants.len()));
+        occupants.truncate(least + counts.partition_point(|count| without(&occupants[..*count]).is_none()));
         let mut nodes = without(&occupants)?;
         let present = |nodes: &BTreeSet<NodeId>| {
             BTreeSet::from_iter(nodes.iter().filter_map(|node| self.nodes.get(node)).flat_map(Node::jobs))

@@ -1,6 +1,7 @@
 //! The time slices of each group's jobs, kept up to date with the estimates of `run_times`.
 
-use crate::baseline::{BUCKETS, SIZES, WHOLE_NODE, bucket, size};
+use crate::baseline::{BUCKETS, SIZES, WHOLE_NODE, size};
+use crate::queue::run_time;
 use crate::run_times::{MAX_PROPORTIONAL_SLICE_MS, Slices};
 use crate::state::Core;
 use crate::time::Now;
@@ -66,9 +67,11 @@ impl Core {
                 continue;
             }
             let mut open = vec![vec![0; BUCKETS]; SIZES];
-            let jobs = self.active.iter().copied().chain(self.queue.jobs());
-            for job in jobs.filter_map(|id| self.jobs.get(&id)).filter(|j| j.spec.group == group) {
-                open[size(&job.spec)][bucket(job.ran(now.mono))] += 1;
+            let active =
+                self.active.iter().filter_map(|id| self.jobs.get(id)).filter(|j| j.spec.group == group);
+            let active = active.map(|job| (run_time(job, job.ran(now.mono)), 1));
+            for ((size, bucket), jobs) in active.chain(self.queue.run_times(&group)) {
+                open[size][bucket] += jobs;
             }
             if let Some(spans) = self.spans.get_mut(&group) {
                 spans.by_size.iter_mut().zip(&open).for_each(|(run_times, open)| run_times.estimate(open));

@@ -60,11 +60,15 @@ impl Forecasts {
 }
 
 async fn run<T: Send + 'static>(
-    dry_run: DryRun,
-    run: impl FnOnce(DryRun) -> T + Send + 'static,
+    mut dry_run: DryRun,
+    run: impl FnOnce(&mut DryRun) -> T + Send + 'static,
 ) -> Result<T, Status> {
-    let failed = |error| status(ErrorKind::Internal, format!("cannot forecast the queue: {error}"));
-    tokio::task::spawn_blocking(|| run(dry_run)).await.map_err(failed)
+    let (sender, result) = tokio::sync::oneshot::channel();
+    // Freeing the copy takes nearly as long as the run, so the result is sent first.
+    tokio::task::spawn_blocking(move || sender.send(run(&mut dry_run)).ok());
+    result
+        .await
+        .map_err(|_| status(ErrorKind::Internal, "cannot forecast the queue; see the scheduler's log"))
 }
 
 /// The id, if the job can have a forecast.
