@@ -1,6 +1,6 @@
 //! The one decision of whose fault a rank's exit was. `restart.rs` maps the cause to its consequence.
 
-use crate::job::{DETAIL_BYTES, EndCause, Exit, Stage};
+use crate::job::{DETAIL_BYTES, EndCause, Exit, Job, Stage};
 use crate::state::{Core, Out, planted, reached};
 use crate::time::Now;
 use firefly_types::{JobId, NodeId};
@@ -10,6 +10,8 @@ use std::time::Duration;
 const SHARED_FAILURE_WINDOW: Duration = Duration::from_secs(60);
 /// Run time without a fault that resets `max_fault_requeues`. Unchanged trainers report no checkpoints.
 const FAULT_FREE_RUN_MS: u64 = 12 * 3_600_000;
+/// A hang that is detected later than this after a change of address has another cause.
+const MAX_ADDRESS_CHANGE_AGE_MS: u64 = 15 * 60_000;
 
 /// The fault of the node, its mounts or its network that an exit shows, with the evidence if it is circumstantial.
 fn external_fault(exit: &Exit, stage: Stage) -> Option<(EndCause, Option<&str>)> {
@@ -107,6 +109,16 @@ impl Core {
         }
         self.begin_end(id, cause, reason, now, out);
         true
+    }
+
+    /// The node whose new address explains a hang of a job that may restart. The old connections would otherwise take
+    /// 30 minutes to time out. A job that makes progress, as over InfiniBand, is left alone.
+    pub fn node_with_new_address(&self, job: &Job, now_unix_ms: u64) -> Option<NodeId> {
+        let may_restart = !job.spec.no_requeue && !job.spec.is_interactive() && job.spec.on_hang != "report";
+        let attempt = job.attempt().filter(|attempt| attempt.stage == Stage::Running && may_restart)?;
+        let since = attempt.started_unix_ms.max(now_unix_ms.saturating_sub(MAX_ADDRESS_CHANGE_AGE_MS));
+        let mut nodes = attempt.seats.iter().map(|seat| seat.node);
+        nodes.find(|id| self.nodes.get(id).is_some_and(|node| node.address_changed_unix_ms > since))
     }
 
     fn note_failure(&mut self, id: NodeId, job: JobId, now: Now) {

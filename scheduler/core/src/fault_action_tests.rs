@@ -20,6 +20,34 @@ fn hang(bench: &mut Bench, job: JobId) {
 }
 
 #[test]
+fn a_hang_soon_after_a_change_of_address_requeues_the_job() {
+    for (on_hang, address, seconds, cause) in [
+        ("", "10.0.0.9", 60, Some(EndCause::NetworkFault)),
+        ("", "", 60, None),
+        ("", "10.0.0.9", 3_600, None),
+        ("report", "10.0.0.9", 60, None),
+    ] {
+        let mut b = bench(2, Policy::default());
+        let job = b.submit_spec(JobSpec { on_hang: on_hang.into(), ..firm(2, "a", 0) });
+        b.run(job);
+        b.wait(1);
+        let (node, key) = (node_of(&b, job), b.core.job(job).unwrap().key_of(firefly_types::Rank(0)));
+        let info = NodeInfo { address: address.into(), ..b.core.node(node).unwrap().record.info.clone() };
+        let ranks = b.core.ranks_on(node).into_iter().map(|(_, rank)| RankReport {
+            key: RankKey { rank, ..key },
+            state: Reported::Running,
+            pid: 1,
+            master_port: 1,
+            ports: Vec::new(),
+        });
+        b.join(node.0, info, ranks.collect());
+        b.wait(seconds);
+        hang(&mut b, job);
+        assert_eq!(b.core.job(job).unwrap().attempt().unwrap().cause, cause, "{on_hang} {address} {seconds}");
+    }
+}
+
+#[test]
 fn a_hang_restarts_the_job_on_another_node_up_to_a_limit() {
     let mut b = bench(2, Policy { max_hang_restarts: 2, strikes: 1, ..Policy::default() });
     let job = b.submit_spec(JobSpec { on_hang: "restart".into(), ..firm(1, "a", 0) });

@@ -148,6 +148,8 @@ pub struct Node {
     pub(crate) strikes: Vec<(Nanos, JobId)>,
     /// The time and the user of the latest failure of a job here.
     pub(crate) last_failure: Option<(Nanos, String)>,
+    /// When it last connected with another address than before. 0 means never.
+    pub(crate) address_changed_unix_ms: u64,
     /// It gets no new ranks until it has answered this request for its health checks.
     pub check_request: Option<u64>,
 }
@@ -270,6 +272,7 @@ impl Node {
             strays: BTreeSet::new(),
             strikes: Vec::new(),
             last_failure: None,
+            address_changed_unix_ms: 0,
             check_request: None,
         }
     }
