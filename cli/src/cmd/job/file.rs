@@ -135,6 +135,10 @@ fn complete(spec: &SpecArgs, path: &Path, file: JobFile, options: &SpecArgs) -> 
 /// The words that set the option `key` on a command line. Fails if `parser` refuses them.
 fn option_words(parser: &mut clap::Command, key: &str, value: &Value) -> Result<Vec<String>> {
     let Some(option) = parser.get_arguments().find(|option| option.get_long() == Some(key)) else {
+        let mut known = parser.get_arguments().filter_map(clap::Arg::get_long).chain(["roles"]);
+        if let Some(near) = known.find(|known| known.trim_end_matches('s') == key.trim_end_matches('s')) {
+            bail!("unknown key `{key}`: use `{near}`");
+        }
         bail!("unknown key `{key}`: use the long name of an option of `ff job submit`");
     };
     let is_switch = option.get_num_args().is_some_and(|count| count.min_values() == 0);
@@ -333,11 +337,13 @@ mod tests {
         assert_eq!(again.time_limit_ms, 3_600_000);
         for (text, told) in [
             (roles.to_owned(), "`main` must name the role"),
+            (format!("{roles}main = 'trainer'"), "`main` is in the table of the role `rollout`"),
+            (format!("main = 'trainr'\n{roles}"), "`main` names `trainr`, which is not a role"),
             (
                 format!("main = 'trainer'\n{roles}time-limit = '1h'"),
                 "`rollout`: `time-limit` applies to all roles",
             ),
-            (format!("main = 'trainer'\n{roles}gpu = 1"), "`rollout`: unknown key `gpu`"),
+            (format!("main = 'trainer'\n{roles}gpu = 1"), "`rollout`: unknown key `gpu`: use `gpus`"),
             (format!("main = 'trainer'\n{roles}[roles.reward]"), "`reward`: missing field `command`"),
         ] {
             assert!(read(&text).unwrap_err().contains(told), "{text}: {:?}", read(&text));

@@ -25,6 +25,11 @@ impl JobFile {
     pub(super) fn split_roles(mut self) -> Result<Vec<(String, Self, SpecArgs)>> {
         let mut roles = std::mem::take(&mut self.roles);
         let names = Vec::from_iter(roles.keys().cloned()).join(", ");
+        if let Some((name, _)) = roles.iter().find(|(_, role)| !role.main.is_empty()) {
+            bail!("`main` is in the table of the role `{name}`: move it to the top of the file");
+        }
+        let is_known = self.main.is_empty() || roles.contains_key(&self.main);
+        ensure!(is_known, "`main` names `{}`, which is not a role: use one of {names}", self.main);
         let main = roles.remove_entry(&self.main).with_context(|| {
             format!("`main` must name the role whose exit ends the job: put `main = \"ROLE\"` at the top (roles: {names})")
         })?;
@@ -40,7 +45,6 @@ impl JobFile {
             role.options.into_iter().map(|(key, value)| (key.replace('_', "-"), value)),
         );
         let fields = [
-            ("main", is_default(&role.main)),
             ("roles", is_default(&role.roles)),
             ("snapshot", is_default(&role.snapshot)),
             ("pin", is_default(&role.pin)),
