@@ -82,6 +82,7 @@ def test_rl_tutorial(tmp_path, monkeypatch):
     # The trainer did each step once, and both servers sampled with its weights of that step.
     assert re.findall(r"step (\d): reward \S+ mismatch (\S+)", log)[-8:] == [(str(n), "0.00") for n in range(1, 9)]
     assert log.count("step 1: reward") == 1 and log.count("serving rollouts") == 2
+    assert next(tmp_path.rglob("firefly-rl/model/model.safetensors")).stat().st_size > 1e8 and "leaked" not in log
 
 
 @pytest.mark.slow

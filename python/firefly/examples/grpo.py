@@ -135,11 +135,15 @@ def train(options: argparse.Namespace) -> None:
         reward, mismatch = rewards.mean().item(), (current - sampled).abs().max().item()
         job.report(reward=reward, mismatch=mismatch)
         print(f"step {step}: reward {reward:.2f}, mismatch {mismatch:.2f}")
-    model.save_pretrained(options.out)
-    tokenizer.save_pretrained(options.out)
     # This lets the rollout server exit without an error. It may just have died.
     with contextlib.suppress(dist.DistError):
         share(None, TRAINER)
+    # While there is a process group, transformers saves only on its rank 0.
+    dist.destroy_process_group()
+    model.save_pretrained(options.out)
+    tokenizer.save_pretrained(options.out)
+    # Libraries report frozen objects as leaks at exit.
+    gc.unfreeze()
 
 
 def main() -> None:
