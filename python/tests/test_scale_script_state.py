@@ -241,6 +241,61 @@ def test_finished_epochs_keep_their_files(tmp_path):
     run(1, body)
 
 
+def test_finished_epochs_keep_their_records_and_logs(tmp_path):
+    """The validation loss depends only on the steps, and is best after the second epoch."""
+
+    def script(plan, directory, stop):
+        running, best, log = start(plan), 9.0, None
+        running.shard(net(), sgd, functional.mse_loss)
+        for number in range(5):
+            for batch in epoch(running, checkpoints=directory / "run"):
+                running.step(batch)
+                pause(running, stop)
+            leave(running, None if running.skipped else stop)
+            loss = [5.0, 3.0, 4.0, 6.0, 7.0][-(-running.steps // 3) - 1]
+            with open(directory / "rows", "a") as rows:
+                print(number, loss, file=rows)
+            log = log or open(directory / "open log", "w", buffering=1)  # noqa: SIM115
+            print(number, file=log)
+            if loss < best:
+                best = loss
+                (directory / "best").write_text(f"{number} {loss}")
+                numpy.savez(directory / "best.npz", loss=loss)
+                (directory / "new").write_text(f"{number}")
+                os.replace(directory / "new", directory / "replaced")
+        texts = [(directory / name).read_text() for name in ("rows", "best", "replaced")]
+        logged = sorted(set((directory / "open log").read_text().split()))
+        return *texts, logged, numpy.load(directory / "best.npz")["loss"].item()
+
+    def body(rank):
+        wanted = script("", tmp_path / "whole", None)
+        assert resumed(script, ("", ""), tmp_path / "resumed", [10]) == wanted and wanted[1] == "1 3.0"
+
+    run(1, body)
+
+
+@pytest.mark.parametrize(("plans", "kind"), [(("dp=2", "dp=2"), list), (("zero=2", "zero=2"), deque)])
+def test_gathered_weights_and_lists_of_them_resume(tmp_path, plans, kind):
+    def script(plan, directory, stop):
+        running, average, series = start(plan), None, kind()
+        model, _ = running.shard(net(), sgd, functional.mse_loss)
+        for _ in range(4):
+            for batch in epoch(running, checkpoints=directory):
+                running.step(batch)
+                pause(running, stop)
+            leave(running, None if running.skipped else stop)
+            weights = {name: whole(each).clone() for name, each in model.state_dict().items()}
+            average = weights if average is None else {name: average[name].lerp(weights[name], 0.5) for name in weights}
+            series.append(weights)
+        return [average, *series]
+
+    def body(rank):
+        wanted = script(plans[0], tmp_path / "whole", None)
+        torch.testing.assert_close(resumed(script, plans, tmp_path / "resumed", [7]), wanted)
+
+    run(2, body)
+
+
 class Slotted:
     __slots__ = ("calls",)
 

@@ -2,7 +2,7 @@
 
 import re
 import weakref
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
@@ -21,7 +21,7 @@ from torch.utils._pytree import tree_leaves
 from firefly.checkpoint.state import Varying, named_tensors
 
 from .ddp import inner
-from .held import Held, Variable
+from .held import Held, Variable, refill
 from .plan import PlanError
 from .tree import local, sampled_checksum
 from .variables import Path, attributes, find_paths, name_of, unique, value_at
@@ -30,6 +30,7 @@ __all__ = ["Averages"]
 
 # Longer lists hold data, and not copies of parameters.
 _MAX_TENSORS = 100_000
+_DDP_PREFIX = re.compile(r"^(\d+/)?module\.")
 _SCOPE = re.compile(r"^(__main__|\w+\(\))/")
 
 
@@ -67,20 +68,23 @@ class Averages(Varying):
                 saved = isinstance(value, AveragedModel) or any(value is each for each in named)
                 if saved or value in skipped or any(isinstance(each, FSDPModule) for each in value.modules()):
                     continue
-            if not any(each.current() is value for each in self._known.values()):
+            if not self.has(value):
                 self._known[unique(name_of(path), self._known)] = _Copy(path, value, is_first)
 
+    def has(self, value: Any) -> bool:
+        return any(each.current() is value for each in self._known.values())
+
     def _add_declared(self) -> None:
-        """Adds the copies that the script has put into variables that were None or new, such as its best weights."""
+        """Adds the copies that the script has put into variables that were None, empty or new, such as `best`."""
         self._known = {name: each for name, each in self._known.items() if each.tensors()}
         for path, value, start, _ in self._declared():
-            is_new = value is not None and not any(each.current() is value for each in self._known.values())
+            is_new = value is not None and not self.has(value)
             # A resume can create only a whole copy of a model, and other new variables are usually temporary.
             if is_new and self._is_copy(value) and (not start.is_added or _names(value) in self._keys):
                 self._known[name_of(path)] = _Copy(path[1:], value, is_early=True, has_changed=True)
 
     def _declared(self) -> list[Variable]:
-        return [each for each in self._held.variables() if each.start.scalar is None]
+        return [each for each in self._held.variables() if each.start.scalar is None or _is_series(each)]
 
     def entries(self) -> dict[str, Any]:
         self._add_declared()
@@ -91,11 +95,14 @@ class Averages(Varying):
         names = {name.partition(".")[0] for name in saved}
         self._held.expect_names(names)
         for variable in self._declared():
-            if variable.value is None and (name := name_of(variable.path)) in names:
-                own = {each.removeprefix(f"{name}.") for each in saved if each.startswith(f"{name}.")}
-                for model in self._models:
-                    if (copy := _recreated(model, own)) is not None:
-                        variable.assign(copy)
+            if (name := name_of(variable.path)) not in names:
+                continue
+            own = {each.removeprefix(f"{name}.") for each in saved if each.startswith(f"{name}.")}
+            for model in self._models:
+                if variable.value is None and (copy := _recreated(model, own)) is not None:
+                    variable.assign(copy)
+                elif _is_series(variable) and (copies := _recreated_series(model, own)):
+                    refill(variable.value, copies)
         self._add_declared()
         targets = {name: each.state([]) for name, each in self._known.items() if name in names}
         missing = sorted(names - set(targets))
@@ -146,14 +153,16 @@ class _Copy:
         value = self.current()
         counters = [[key, each] for key, each in self._counters().items() if each != self._initial.get(key)]
         # Under `dp`, the names of a model's parameters have DDP's prefix.
-        held = {str(key).removeprefix("module."): each for key, each in _held(value).items()}
+        held = {_DDP_PREFIX.sub(r"\1", str(key)): each for key, each in _held(value).items()}
         state = {"weights": named_tensors(value) if isinstance(value, nn.Module) else held, "counters": counters}
         if isinstance(value, nn.Module):
             trains = any(param.requires_grad for param in value.parameters())
             marks = {_class_mark(value): True, "frozen": not trains, "evaluating": not value.training}
             is_bare = value is inner(value)
         else:
-            marks, is_bare = {"dictionary": True}, held.keys() == _held(value).keys()
+            is_sharded = any(isinstance(param, DTensor) for model in models for param in model.parameters())
+            marks = {"dictionary": True, "gathered": is_sharded and DTensor not in map(type, held.values())}
+            is_bare = held.keys() == _held(value).keys()
         marks["unwrapped"] = is_bare and any(each is not inner(each) for each in models)
         # `_recreated` runs before any value is loaded, and so sees only the names.
         return state | {mark: True for mark, applies in marks.items() if applies and models}
@@ -177,7 +186,11 @@ class _Copy:
 
 
 def _held(value: Any) -> dict[Any, torch.Tensor]:
-    """Returns the items of a list, tuple or dictionary that has only dense tensors without gradients."""
+    """Returns the items of a list, tuple or dictionary that has only dense tensors without gradients.
+
+    A list of such dictionaries, such as the weights after each epoch, counts as one."""
+    if type(value) in (list, deque) and all(type(each) in (dict, OrderedDict) and _held(each) for each in value):
+        return {f"{at}/{key}": tensor for at, each in enumerate(value) for key, tensor in each.items()}
     if type(value) not in (list, tuple, dict, OrderedDict) or len(value) > _MAX_TENSORS:
         return {}
     items = value.items() if isinstance(value, dict) else enumerate(value)
@@ -196,10 +209,28 @@ def _recreated(model: nn.Module, saved: set[str]) -> Any:
     source = inner(model) if "unwrapped" in saved else model
     if any(f"weights.{name}" not in saved for name in _names(model)):
         return None
+    if "gathered" in saved:
+        state = source.state_dict()
+        return {name: torch.zeros(each.shape, dtype=each.dtype, device=each.device) for name, each in state.items()}
     if _class_mark(model) not in saved:
         return deepcopy(source.state_dict()) if "dictionary" in saved else None
     copy = deepcopy(source).train("evaluating" not in saved)
     return copy.requires_grad_(False) if "frozen" in saved else copy
+
+
+def _is_series(variable: Variable) -> bool:
+    """Returns whether a variable is a list that began empty, and has nothing but dictionaries of tensors."""
+    value = variable.value
+    if variable.start.began != [] or type(value) not in (list, deque):
+        return False
+    return not value or (isinstance(value[0], dict) and bool(_held(value)))
+
+
+def _recreated_series(model: nn.Module, saved: set[str]) -> list[Any]:
+    """Like `_recreated`, for a list of copies."""
+    count = len({each.partition("/")[0] for each in saved if "/" in each})
+    copies = [_recreated(model, {x.replace(f"weights.{at}/", "weights.") for x in saved}) for at in range(count)]
+    return copies if all(copies) else []
 
 
 def _class_mark(module: nn.Module) -> str:

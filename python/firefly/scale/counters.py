@@ -5,6 +5,7 @@ import math
 import warnings
 import zlib
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -150,10 +151,10 @@ class Counters(Varying):
                 if value is not None or "value" in summary:
                     variable.assign(refill(old, value, variable.start.id == id(old)))
 
-    def restore(self, named: list[Any]) -> None:
+    def restore(self, is_saved: Callable[[Any], bool]) -> None:
         """Sets the variables to the loaded values. Only the loop that saved them may, because one may be its epoch.
 
-        named  the objects in `also=`, which the checkpoint has in any case"""
+        is_saved  whether the checkpoint has a container in any case, as it has those in `also=`"""
         if not self._loaded:
             return
         changes, counting, before = self._changes, set(loop_variables()), json.loads(self._before)
@@ -176,7 +177,7 @@ class Counters(Varying):
                 continue
             is_flag = start.is_flag or type(change.get("value")) is bool
             if (name not in self._loaded and "value" not in change) or (is_flag and source_name(path) not in switches):
-                if isinstance(old, list | deque | set) and any(old is each for each in named):
+                if isinstance(old, list | deque | set) and is_saved(old):
                     continue
                 if isinstance(old, list | deque) and not start.is_added:
                     # `replay` may have filled it with the mean.

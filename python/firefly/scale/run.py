@@ -511,7 +511,8 @@ class Run:
         from .held import refill
 
         if finished is None:
-            self._found["counters"].restore([*also.values()])
+            has = self._found["averages"].has
+            self._found["counters"].restore(lambda value: has(value) or any(value is each for each in also.values()))
         else:
             self._found["counters"].replay(finished)
         # A load replaces a list or a dictionary, whereas the script goes on to use its own.
