@@ -118,7 +118,7 @@ impl Core {
         let attempt = job.attempt().filter(|attempt| attempt.stage == Stage::Running && may_restart)?;
         let since = attempt.started_unix_ms.max(now_unix_ms.saturating_sub(MAX_ADDRESS_CHANGE_AGE_MS));
         let mut nodes = attempt.seats.iter().map(|seat| seat.node);
-        nodes.find(|id| self.nodes.get(id).is_some_and(|node| node.address_changed_unix_ms > since))
+        nodes.find(|id| self.nodes.get(id).is_some_and(|node| node.record.address_changed_unix_ms > since))
     }
 
     fn note_failure(&mut self, id: NodeId, job: JobId, now: Now) {

@@ -99,6 +99,9 @@ pub struct NodeRecord {
     /// When it was last given work again by somebody: what was found before is known.
     #[serde(default)]
     pub trusted_unix_ms: u64,
+    /// When its address last changed while it had jobs. 0 means never.
+    #[serde(default)]
+    pub address_changed_unix_ms: u64,
 }
 
 impl NodeRecord {
@@ -111,6 +114,7 @@ impl NodeRecord {
             auto_cordon_unix_ms: 0,
             failed: BTreeMap::new(),
             trusted_unix_ms: 0,
+            address_changed_unix_ms: 0,
         }
     }
 }
@@ -148,8 +152,6 @@ pub struct Node {
     pub(crate) strikes: Vec<(Nanos, JobId)>,
     /// The time and the user of the latest failure of a job here.
     pub(crate) last_failure: Option<(Nanos, String)>,
-    /// When it last connected with another address than before. 0 means never.
-    pub(crate) address_changed_unix_ms: u64,
     /// It gets no new ranks until it has answered this request for its health checks.
     pub check_request: Option<u64>,
 }
@@ -272,7 +274,6 @@ impl Node {
             strays: BTreeSet::new(),
             strikes: Vec::new(),
             last_failure: None,
-            address_changed_unix_ms: 0,
             check_request: None,
         }
     }

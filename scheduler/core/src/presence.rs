@@ -187,7 +187,7 @@ impl Core {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.check_request = node.check_request.filter(|_| info.has_check_requests);
         if node.record.info.address != info.address && !node.seats.is_empty() {
-            node.address_changed_unix_ms = now.unix_ms;
+            node.record.address_changed_unix_ms = now.unix_ms;
         }
         if node.record.info != info {
             self.census.remove(&node.record.info);
