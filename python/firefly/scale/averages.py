@@ -29,7 +29,7 @@ from .variables import Path, attributes, find_paths, name_of, unique, value_at
 __all__ = ["Averages"]
 
 # Longer lists hold data, and not copies of parameters.
-_MAX_TENSORS = 100_000
+_MAX_TENSORS, _MAX_COPIES = 100_000, 1000
 _DDP_PREFIX = re.compile(r"^(\d+/)?module\.")
 _SCOPE = re.compile(r"^(__main__|\w+\(\))/")
 
@@ -84,7 +84,14 @@ class Averages(Varying):
                 self._known[name_of(path)] = _Copy(path[1:], value, is_early=True, has_changed=True)
 
     def _declared(self) -> list[Variable]:
-        return [each for each in self._held.variables() if each.start.scalar is None or _is_series(each)]
+        return [each for each in self._held.variables() if each.start.scalar is None or self._is_series(each)]
+
+    def _is_series(self, variable: Variable) -> bool:
+        """Returns whether a variable is a list that began empty, and may collect copies of a model's `state_dict()`."""
+        value = variable.value
+        if variable.start.began != [] or type(value) not in (list, deque):
+            return False
+        return not value or (isinstance(value[0], dict) and _names(value[0]) in self._keys)
 
     def entries(self) -> dict[str, Any]:
         self._add_declared()
@@ -101,7 +108,7 @@ class Averages(Varying):
             for model in self._models:
                 if variable.value is None and (copy := _recreated(model, own)) is not None:
                     variable.assign(copy)
-                elif _is_series(variable) and (copies := _recreated_series(model, own)):
+                elif self._is_series(variable) and (copies := _recreated_series(model, own)):
                     refill(variable.value, copies)
         self._add_declared()
         targets = {name: each.state([]) for name, each in self._known.items() if name in names}
@@ -189,7 +196,8 @@ def _held(value: Any) -> dict[Any, torch.Tensor]:
     """Returns the items of a list, tuple or dictionary that has only dense tensors without gradients.
 
     A list of such dictionaries, such as the weights after each epoch, counts as one."""
-    if type(value) in (list, deque) and all(type(each) in (dict, OrderedDict) and _held(each) for each in value):
+    is_short_list = type(value) in (list, deque) and len(value) <= _MAX_COPIES
+    if is_short_list and all(type(each) in (dict, OrderedDict) and _held(each) for each in value):
         return {f"{at}/{key}": tensor for at, each in enumerate(value) for key, tensor in each.items()}
     if type(value) not in (list, tuple, dict, OrderedDict) or len(value) > _MAX_TENSORS:
         return {}
@@ -216,14 +224,6 @@ def _recreated(model: nn.Module, saved: set[str]) -> Any:
         return deepcopy(source.state_dict()) if "dictionary" in saved else None
     copy = deepcopy(source).train("evaluating" not in saved)
     return copy.requires_grad_(False) if "frozen" in saved else copy
-
-
-def _is_series(variable: Variable) -> bool:
-    """Returns whether a variable is a list that began empty, and has nothing but dictionaries of tensors."""
-    value = variable.value
-    if variable.start.began != [] or type(value) not in (list, deque):
-        return False
-    return not value or (isinstance(value[0], dict) and bool(_held(value)))
 
 
 def _recreated_series(model: nn.Module, saved: set[str]) -> list[Any]:
