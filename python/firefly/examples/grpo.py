@@ -4,6 +4,7 @@ Each role runs `python -m firefly.examples.grpo`, with one rank. See docs/tutori
 """
 
 import argparse
+import atexit
 import contextlib
 import gc
 import os
@@ -40,6 +41,8 @@ def load_model(name: str) -> Any:
 
     model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
     gc.freeze()
+    # Libraries would report the frozen objects as leaks.
+    atexit.register(gc.unfreeze)
     gc.enable()
     return model
 
@@ -142,8 +145,6 @@ def train(options: argparse.Namespace) -> None:
     dist.destroy_process_group()
     model.save_pretrained(options.out)
     tokenizer.save_pretrained(options.out)
-    # Libraries report frozen objects as leaks at exit.
-    gc.unfreeze()
 
 
 def main() -> None:
