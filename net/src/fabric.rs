@@ -7,6 +7,7 @@
 //! connection (`rpc::carrier`, `channel::connect`). What was found, what is used and why something
 //! is not is in the [`FabricReport`].
 
+use crate::verbs::port::Addressing;
 use crate::verbs::{ActiveRail, Device, Rail, Watcher};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -87,6 +88,10 @@ pub struct NetOptions {
     /// key of each port. `FIREFLY_RDMA_PKEY` overrides it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partition_key: Option<u16>,
+    /// The only entry of a RoCE port's GID table to use, as with `NCCL_IB_GID_INDEX`. Default: the entry that best
+    /// matches each peer's address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gid_index: Option<u8>,
     /// Use type 2 memory windows on devices that have them, so that a peer can access a buffer only during
     /// its call, not for as long as the memory is registered. Costs one work request per payload. Default
     /// false, because it relies on the driver: Soft-RoCE in Linux 6.12 mishandles it when packets are lost.
@@ -129,6 +134,10 @@ impl NetOptions {
             Traffic::Control => self.control,
             Traffic::Collective => self.collective,
         }
+    }
+
+    fn addressing(&self) -> Addressing {
+        Addressing { partition_key: self.partition_key, gid_index: self.gid_index }
     }
 
     /// Whether a TCP connection that this process has opened is to be encrypted.
@@ -409,7 +418,7 @@ impl Fabric {
     #[cfg(test)]
     pub(crate) fn of_device(device: &Arc<Device>, options: NetOptions) -> Fabric {
         let rails =
-            (1..=device.limits().ports).map(|port| Rail::new(device, port, options.partition_key)).collect();
+            (1..=device.limits().ports).map(|port| Rail::new(device, port, options.addressing())).collect();
         Fabric(Arc::new(Inner { options, rails, why_none: None, invalid: None, _watcher: None }))
     }
 
@@ -539,7 +548,7 @@ fn find_rails(
             }
         }
         let ports = ports.filter(|port| wanted.is_empty() || wanted.iter().any(|w| w.takes(name, *port)));
-        rails.extend(ports.map(|port| Rail::new(&device, port, options.partition_key)));
+        rails.extend(ports.map(|port| Rail::new(&device, port, options.addressing())));
     }
     let why_none = match (rails.is_empty(), problems.is_empty(), names.is_empty()) {
         (false, ..) => None,

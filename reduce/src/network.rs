@@ -19,8 +19,9 @@ use std::sync::Once;
 /// The prefixes of NCCL's settings for the network. `python/firefly/_environment.py` reports its other settings.
 const NETWORK_PREFIXES: [&str; 7] =
     ["NCCL_IB_", "NCCL_SOCKET_", "NCCL_NET", "NCCL_NSOCKS_", "NCCL_OOB_", "NCCL_CROSS_NIC", "NCCL_PSK"];
-const HONOURED: [&str; 10] = [
+const HONOURED: [&str; 11] = [
     "NCCL_IB_DISABLE",
+    "NCCL_IB_GID_INDEX",
     "NCCL_IB_HCA",
     "NCCL_IB_PKEY_VALUE",
     "NCCL_IB_RETRY_CNT",
@@ -46,6 +47,7 @@ fn from_nccl(settings: &NcclSettings, ports: &[Port]) -> NetOptions {
     options.collective.service_level = byte("NCCL_IB_SL", 15).unwrap_or(0);
     options.collective.traffic_class = byte("NCCL_IB_TC", 255).unwrap_or(0);
     options.collective_retries = byte("NCCL_IB_RETRY_CNT", 7);
+    options.gid_index = byte("NCCL_IB_GID_INDEX", 254);
     options.partition_key = settings.number("NCCL_IB_PKEY_VALUE", 0xffff).map(|key| key as u16);
     options.collective_timeout = Some(match settings.number("NCCL_IB_TIMEOUT", u32::MAX) {
         None => DEFAULT_IB_TIMEOUT,
@@ -200,6 +202,10 @@ mod tests {
         let set = nccl("NCCL_IB_SL=3\nNCCL_IB_TC=0x6a\nNCCL_IB_RETRY_CNT=6\nNCCL_IB_PKEY_VALUE=0x8111");
         assert_eq!((set.collective.service_level, set.collective.traffic_class), (3, 106));
         assert_eq!((set.collective_retries, set.partition_key), (Some(6), Some(0x8111)));
+        assert_eq!(
+            ["3", "-1"].map(|index| nccl(&format!("NCCL_IB_GID_INDEX={index}")).gid_index),
+            [Some(3), None]
+        );
         for (given, timeout) in [(0, 31), (1, 1), (23, 23), (32, 31)] {
             assert_eq!(nccl(&format!("NCCL_IB_TIMEOUT={given}")).collective_timeout, Some(timeout));
         }
@@ -221,9 +227,9 @@ mod tests {
 
     #[test]
     fn other_settings_for_the_network_are_reported() {
-        let file = "NCCL_IB_HCA=mlx5\nNCCL_IB_GID_INDEX=3\nNCCL_ALGO=Ring\nNCCL_NET_PLUGIN=x\nNCCL_PSK=";
+        let file = "NCCL_IB_HCA=mlx5\nNCCL_IB_GID_INDEX=3\nNCCL_IB_FIFO_TC=3\nNCCL_ALGO=Ring\nNCCL_NET_PLUGIN=x\nNCCL_PSK=";
         let settings = NcclSettings::default().with_file(file);
-        assert_eq!(without_effect(&settings), ["NCCL_IB_GID_INDEX", "NCCL_NET_PLUGIN"]);
+        assert_eq!(without_effect(&settings), ["NCCL_IB_FIFO_TC", "NCCL_NET_PLUGIN"]);
     }
 
     #[test]

@@ -273,3 +273,14 @@ async fn the_partition_key_is_found_at_any_index() {
     }
     assert_eq!(fabric(&[], 3).why_not(), None, "RoCE has no partitions");
 }
+
+#[tokio::test]
+async fn a_gid_index_selects_the_address_of_a_roce_port() {
+    let why_not = |partition_keys, index| {
+        let device = adapter_with(Settings { partition_keys, ..Settings::default() }).open();
+        Fabric::of_device(&device, NetOptions { gid_index: Some(index), ..NetOptions::default() }).why_not()
+    };
+    assert_eq!(why_not(&[], 0), None);
+    assert!(why_not(&[], 3).unwrap().contains("has no GID at index 3"));
+    assert_eq!(why_not(&[0xFFFF], 3), None, "InfiniBand ignores it, as in NCCL");
+}

@@ -1,7 +1,7 @@
 //! An open device with its protection domain, and memory registered with it.
 
 use super::ffi::{self, Api};
-use super::port::{self, Gid, LinkLayer, Port};
+use super::port::{self, Addressing, Gid, LinkLayer, Port};
 use super::topology::Location;
 use crate::buf::{Buf, BufMut, ExternalMemory, Registration};
 use crate::error::LinkError;
@@ -252,7 +252,7 @@ impl Device {
     ///
     /// # Errors
     /// Why it cannot be used, in words: "port 1 is down".
-    pub(crate) fn port(&self, number: u8, partition_key: Option<u16>) -> Result<Port, String> {
+    pub(crate) fn port(&self, number: u8, addressing: Addressing) -> Result<Port, String> {
         let mut attr = ffi::ibv_port_attr::default();
         // SAFETY: an open device and an out parameter that is larger than what the call writes.
         let code = unsafe { (self.api.ibv_query_port)(self.context.as_ptr(), number, &mut attr) };
@@ -282,6 +282,14 @@ impl Device {
                 netdev = netdev.or(ndev);
             }
         }
+        if let Some(index) = addressing.gid_index.filter(|_| link == LinkLayer::Ethernet) {
+            gids.retain(|gid| gid.index == index);
+            if gids.is_empty() {
+                return Err(format!(
+                    "port {number} has no GID at index {index}: check NCCL_IB_GID_INDEX or net.gid_index"
+                ));
+            }
+        }
         let gids = port::sort_gids(link, gids);
         let Some(gid) = gids.first().copied() else {
             return Err(format!(
@@ -293,7 +301,7 @@ impl Device {
         }
         let needs_global_header = attr.flags & ffi::IBV_QPF_GRH_REQUIRED != 0;
         let (mtu, lid, speed) = (attr.active_mtu, attr.lid, port::speed(&folder));
-        let pkey_index = match partition_key.filter(|_| link == LinkLayer::InfiniBand) {
+        let pkey_index = match addressing.partition_key.filter(|_| link == LinkLayer::InfiniBand) {
             Some(key) => self.pkey_index(number, attr.pkey_tbl_len, key).ok_or_else(|| {
                 format!("port {number} is not in partition {key:#06x}: check net.partition_key and the subnet manager")
             })?,

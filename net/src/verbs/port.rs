@@ -23,6 +23,15 @@ impl LinkLayer {
     }
 }
 
+/// The user's choice among the addresses of a port. Each field applies to one link layer.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Addressing {
+    /// For InfiniBand.
+    pub(crate) partition_key: Option<u16>,
+    /// For RoCE.
+    pub(crate) gid_index: Option<u8>,
+}
+
 /// How packets to a GID are framed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GidKind {

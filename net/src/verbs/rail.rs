@@ -3,7 +3,7 @@
 
 use super::device::Device;
 use super::negotiate::Place;
-use super::port::Port;
+use super::port::{Addressing, Port};
 use super::status::{Concerns, concerns};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 pub(crate) struct Rail {
     pub(crate) device: Arc<Device>,
     number: u8,
-    partition_key: Option<u16>,
+    addressing: Addressing,
     /// The port as it was when it last came up, or why it is down.
     state: watch::Sender<Result<Port, String>>,
     /// The device does no more work, whatever its port says.
@@ -25,9 +25,9 @@ pub(crate) struct Rail {
 
 impl Rail {
     /// Port `number` of `device`, up or down.
-    pub(crate) fn new(device: &Arc<Device>, number: u8, partition_key: Option<u16>) -> Arc<Rail> {
-        let state = watch::Sender::new(device.port(number, partition_key));
-        Arc::new(Rail { device: device.clone(), number, partition_key, state, dead: AtomicBool::new(false) })
+    pub(crate) fn new(device: &Arc<Device>, number: u8, addressing: Addressing) -> Arc<Rail> {
+        let state = watch::Sender::new(device.port(number, addressing));
+        Arc::new(Rail { device: device.clone(), number, addressing, state, dead: AtomicBool::new(false) })
     }
 
     /// "mlx5_0", or "mlx5_0:2" for another port than the first.
@@ -52,7 +52,7 @@ impl Rail {
         if self.dead.load(Ordering::Relaxed) {
             return self.port();
         }
-        let now = self.device.port(self.number, self.partition_key);
+        let now = self.device.port(self.number, self.addressing);
         self.set(now.clone());
         now
     }

@@ -23,10 +23,10 @@ fn rails() -> (Arc<Rail>, Arc<Rail>) {
 pub(crate) fn rails_with(windows: bool) -> (Arc<Rail>, Arc<Rail>) {
     let Ok(names) = std::env::var("FIREFLY_RDMA_DEVICES") else {
         assert!(!windows, "null verbs have no memory windows: set FIREFLY_RDMA_DEVICES");
-        return [(); 2].map(|()| Rail::new(&Adapter::new(1).open(), 1, None)).into();
+        return [(); 2].map(|()| Rail::new(&Adapter::new(1).open(), 1, Default::default())).into();
     };
     let (a, b) = names.split_once(',').expect("two names with a comma between");
-    let rail = |name| Rail::new(&Device::open(name, windows).unwrap(), 1, None);
+    let rail = |name| Rail::new(&Device::open(name, windows).unwrap(), 1, Default::default());
     (rail(a), rail(b))
 }
 
