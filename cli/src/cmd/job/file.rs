@@ -19,7 +19,7 @@ use toml::Value;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct JobFile {
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "command_words")]
     command: Vec<String>,
     /// The one of the `roles` whose exit ends the job.
     #[serde(skip_serializing_if = "is_default")]
@@ -68,6 +68,11 @@ pub(crate) struct JobFile {
 enum OrText<T> {
     Plain(T),
     Text(String),
+}
+
+fn command_words<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Vec<String>, D::Error> {
+    let advice = r#"`command` must be a list of strings, such as ["python", "train.py", "--epochs", "3"]"#;
+    Vec::deserialize(value).map_err(|_| serde::de::Error::custom(advice))
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -135,8 +140,9 @@ fn complete(spec: &SpecArgs, path: &Path, file: JobFile, options: &SpecArgs) -> 
 /// The words that set the option `key` on a command line. Fails if `parser` refuses them.
 fn option_words(parser: &mut clap::Command, key: &str, value: &Value) -> Result<Vec<String>> {
     let Some(option) = parser.get_arguments().find(|option| option.get_long() == Some(key)) else {
-        let mut known = parser.get_arguments().filter_map(clap::Arg::get_long).chain(["roles"]);
-        if let Some(near) = known.find(|known| known.trim_end_matches('s') == key.trim_end_matches('s')) {
+        let mut known =
+            ["command", "roles"].into_iter().chain(parser.get_arguments().filter_map(clap::Arg::get_long));
+        if let Some(near) = known.find(|known| strsim::normalized_damerau_levenshtein(key, known) >= 0.75) {
             bail!("unknown key `{key}`: use `{near}`");
         }
         bail!("unknown key `{key}`: use the long name of an option of `ff job submit`");
@@ -344,6 +350,11 @@ mod tests {
                 "`rollout`: `time-limit` applies to all roles",
             ),
             (format!("main = 'trainer'\n{roles}gpu = 1"), "`rollout`: unknown key `gpu`: use `gpus`"),
+            (format!("main = 'trainer'\n{roles}memroy = '1G'"), "unknown key `memroy`: use `memory`"),
+            (
+                format!("main = 'trainer'\n{roles}[roles.reward]\ncommand = 'echo hi'"),
+                "must be a list of strings, such as",
+            ),
             (format!("main = 'trainer'\n{roles}[roles.reward]"), "`reward`: missing field `command`"),
         ] {
             assert!(read(&text).unwrap_err().contains(told), "{text}: {:?}", read(&text));
