@@ -278,7 +278,7 @@ impl Site {
             self.step("hello, known node", Event::Hello { node, info, inventory });
             self.serve();
             if round % 16 == 0 {
-                self.ask("FORECAST", |core, now| core.dry_run(now).forecast().len());
+                self.ask("FORECAST", |core, now| core.dry_run(now).forecast().result.len());
                 let node = NodeId((node.0 + 1) % self.nodes);
                 self.step("fenced", Event::Fenced { node, by: reason() });
                 self.serve();

@@ -1,5 +1,6 @@
 //! The one decision of whose fault a rank's exit was. `restart.rs` maps the cause to its consequence.
 
+use crate::fault_actions::HangAction;
 use crate::job::{DETAIL_BYTES, EndCause, Exit, Job, Stage};
 use crate::state::{Core, Out, planted, reached};
 use crate::time::Now;
@@ -111,14 +112,24 @@ impl Core {
         true
     }
 
-    /// The node whose new address explains a hang of a job that may restart. The old connections would otherwise take
-    /// 30 minutes to time out. A job that makes progress, as over InfiniBand, is left alone.
-    pub fn node_with_new_address(&self, job: &Job, now_unix_ms: u64) -> Option<NodeId> {
-        let may_restart = !job.spec.no_requeue && !job.spec.is_interactive() && job.spec.on_hang != "report";
-        let attempt = job.attempt().filter(|attempt| attempt.stage == Stage::Running && may_restart)?;
-        let since = attempt.started_unix_ms.max(now_unix_ms.saturating_sub(MAX_ADDRESS_CHANGE_AGE_MS));
-        let mut nodes = attempt.seats.iter().map(|seat| seat.node);
-        nodes.find(|id| self.nodes.get(id).is_some_and(|node| node.record.address_changed_unix_ms > since))
+    /// Requeues a running job that hangs after one of its nodes got a new address. The old connections would otherwise
+    /// take 30 minutes to time out. A job that makes progress, as over InfiniBand, is left alone.
+    pub(crate) fn stalled(&mut self, id: JobId, now: Now, out: &mut Out) {
+        let job = self
+            .jobs
+            .get(&id)
+            .filter(|job| job.spec.hang_action_or(HangAction::Restart) == HangAction::Restart);
+        let Some(attempt) = job.and_then(Job::attempt) else { return };
+        let since = attempt.started_unix_ms.max(now.unix_ms.saturating_sub(MAX_ADDRESS_CHANGE_AGE_MS));
+        let has_new_address = |id: &NodeId| {
+            self.nodes.get(id).is_some_and(|node| node.record.address_changed_unix_ms > since)
+                || planted!(self, AnyStallRequeued)
+        };
+        if let Some(node) = attempt.seats.iter().map(|seat| seat.node).find(has_new_address) {
+            reached!(self, "hangs after a change of address");
+            let reason = format!("the job hangs; the address of {node} has changed");
+            self.begin_end(id, EndCause::NetworkFault, reason, now, out);
+        }
     }
 
     fn note_failure(&mut self, id: NodeId, job: JobId, now: Now) {

@@ -43,7 +43,7 @@ fn a_hang_soon_after_a_change_of_address_requeues_the_job() {
         b.join(node.0, info, ranks.collect());
         b.wait(seconds);
         b.core = Core::restore(b.core.policy().clone(), b.core.records(), b.now);
-        hang(&mut b, job);
+        observe(&mut b, job, Observation::Stall);
         assert_eq!(b.core.job(job).unwrap().attempt().unwrap().cause, cause, "{on_hang} {address} {seconds}");
     }
 }

@@ -49,7 +49,9 @@ pub enum Observation {
     Activity { step: u64 },
     /// The step to which a failure of the attempt is attributed. `None` if it cannot be compared between attempts.
     FailureStep(Option<u64>),
-    /// The attempt hangs. `node` has the suspected rank.
+    /// The attempt has hung for some time, and may still continue by itself. This is repeated while it lasts.
+    Stall,
+    /// The attempt hangs for good. `node` has the suspected rank.
     Hang { node: Option<NodeId>, reason: String },
 }
 

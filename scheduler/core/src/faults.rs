@@ -200,13 +200,6 @@ impl Core {
     ) {
         let (ignores_epoch, ignores_action) =
             (planted!(self, StaleHangAccepted), planted!(self, HangActionIgnored));
-        if let Observation::Hang { reason, .. } = &observation
-            && let Some(job) = self.jobs.get(&id).filter(|job| job.epoch() == epoch)
-            && let Some(node) = self.node_with_new_address(job, now.unix_ms)
-        {
-            let reason = format!("{reason}; the address of {node} has changed");
-            return self.begin_end(id, EndCause::NetworkFault, reason, now, out);
-        }
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let restarts = job.spec.hang_action(&self.policy) == HangAction::Restart || ignores_action;
         let Some(attempt) = job.attempts.last_mut().filter(|a| a.epoch == epoch || ignores_epoch) else {
@@ -218,6 +211,7 @@ impl Core {
                 attempt.progress_at = now.mono.after(MAX_SAMPLE_DELAY);
             }
             Observation::FailureStep(step) if attempt.stage != Stage::Ended => attempt.failure_step = step,
+            Observation::Stall if attempt.stage == Stage::Running => self.stalled(id, now, out),
             Observation::Hang { node, reason } if attempt.stage == Stage::Running && restarts => {
                 reached!(self, "restarts after hangs");
                 // Most hangs are the program's fault, so the node gets no strike.

@@ -57,6 +57,12 @@ pub struct DryRun {
     maintenance_ends: BTreeSet<(u64, NodeId)>,
 }
 
+/// The result of a dry run, with the used copy. Freeing that takes nearly as long as the run, and can wait.
+pub struct DryRunResult<T> {
+    pub result: T,
+    _copy: DryRun,
+}
+
 impl Core {
     /// Copies the state without the finished jobs, of which there can be millions.
     pub fn dry_run(&self, now: Now) -> DryRun {
@@ -125,21 +131,24 @@ impl Core {
 
 impl DryRun {
     /// The starts of the pending jobs, including those that wait for another job or for a time.
-    pub fn forecast(&mut self) -> Forecast {
+    pub fn forecast(mut self) -> DryRunResult<Forecast> {
         let is_pending = |id: &JobId| self.core.job(*id).is_some_and(|job| job.state == JobState::Pending);
         let pending =
             self.core.queue.jobs().chain(self.core.waiting.iter().copied().filter(is_pending)).collect();
         let decisions = self.core.step(Event::Tick, self.now);
-        self.run(pending, decisions)
+        DryRunResult { result: self.run(pending, decisions), _copy: self }
     }
 
     /// The id and the start of a job, or of the first job of an array, if it were submitted now.
-    pub fn start_of_new(&mut self, spec: JobSpec) -> Option<(JobId, ExpectedStart)> {
+    pub fn start_of_new(mut self, spec: JobSpec) -> DryRunResult<Option<(JobId, ExpectedStart)>> {
         let spec =
             JobSpec { array: 0, array_numbers: String::new(), array_parallel: 0, pins: Vec::new(), ..spec };
         let decisions = self.core.step(Event::Submit { spec, key: String::new() }, self.now);
-        let Some(&Decision::Answer(Answer::Job(id))) = decisions.last() else { return None };
-        self.run([id].into(), decisions).pop_first()
+        let result = match decisions.last() {
+            Some(&Decision::Answer(Answer::Job(id))) => self.run([id].into(), decisions).pop_first(),
+            _ => None,
+        };
+        DryRunResult { result, _copy: self }
     }
 
     /// Runs until the `awaited` jobs have started. `decisions` are those of the first event.
@@ -288,7 +297,7 @@ mod tests {
 
     /// The position of each job, and its expected wait in hours.
     fn starts<const N: usize>(bench: &Bench, jobs: [JobId; N]) -> [Option<(u32, Option<u64>)>; N] {
-        let forecast = bench.core.dry_run(bench.now).forecast();
+        let forecast = bench.core.dry_run(bench.now).forecast().result;
         jobs.map(|id| forecast.get(&id).map(|start| (start.position, start.unix_ms.map(hours))))
     }
 
@@ -316,7 +325,7 @@ mod tests {
         b.run(running);
         let queued = submit(&mut b, 2, 1, 2);
         let expected = |spec: JobSpec| {
-            let (id, start) = b.core.dry_run(b.now).start_of_new(spec)?;
+            let (id, start) = b.core.dry_run(b.now).start_of_new(spec).result?;
             Some((id.0 - queued.0, hours(start.unix_ms?), start.nodes.len()))
         };
         assert_eq!(expected(spec(2, 1, 0, 0)), Some((1, 3, 2)));
@@ -362,7 +371,7 @@ mod tests {
             reason: "fan".into(),
         }));
         let jobs = [(); 2].map(|()| submit(&mut b, 2, 1, 1));
-        let forecast = b.core.dry_run(b.now).forecast();
+        let forecast = b.core.dry_run(b.now).forecast().result;
         assert_eq!(jobs.map(|id| forecast[&id].maintained), [Some(NodeId(2)), None]);
     }
 

@@ -267,7 +267,7 @@ pub use fault_actions::{
     HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction, NODE_LOSS_ACTIONS, NodeLossAction,
     Observation, RepeatedFailure,
 };
-pub use forecast::{DryRun, ExpectedStart, Forecast};
+pub use forecast::{DryRun, DryRunResult, ExpectedStart, Forecast};
 pub use hardware::{Constraint, Hardware, is_model};
 pub use health::REQUESTED_CHECKS;
 pub use job::{

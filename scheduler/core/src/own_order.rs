@@ -74,7 +74,7 @@ mod tests {
             b.submit_spec(JobSpec { time_limit_ms: 48 * HOUR_MS, ..firm(1, user, 0) })
         });
         b.step(Event::SetUserRank { job: c, rank: -1 });
-        let forecast = b.core.dry_run(b.now).forecast();
+        let forecast = b.core.dry_run(b.now).forecast().result;
         assert_eq!(b.core.queue_order("", &forecast, b.now), [x, c, a, second, y, d]);
     }
 

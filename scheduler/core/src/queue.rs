@@ -165,7 +165,7 @@ impl Queue {
         let mut queue = Self::default();
         let mut waiting: Vec<(Class, (Key, JobId), RunTime)> = jobs
             .map(|applicant| {
-                let (class, tail, ran) = queue.place(&applicant, policy);
+                let (class, tail, ran) = queue.register(&applicant, policy);
                 (class, (tail, applicant.job.id), ran)
             })
             .collect();
@@ -204,7 +204,7 @@ impl Queue {
     pub(crate) fn insert(&mut self, applicant: &Applicant<'_>, policy: &Policy) {
         let job = applicant.job;
         self.remove(job.id);
-        let (class, tail, ran) = self.place(applicant, policy);
+        let (class, tail, ran) = self.register(applicant, policy);
         let id = match self.class_ids.get(&class) {
             Some(id) => *id,
             None => {
@@ -221,8 +221,8 @@ impl Queue {
         });
     }
 
-    /// The job's class, its place in it, and its run time, which is counted from now on.
-    fn place(&mut self, applicant: &Applicant<'_>, policy: &Policy) -> (Class, Key, RunTime) {
+    /// Counts a job and its run time under its shape. Returns its class, its place in that, and the run time.
+    fn register(&mut self, applicant: &Applicant<'_>, policy: &Policy) -> (Class, Key, RunTime) {
         let &Applicant { job, user, alone, slice } = applicant;
         let spec = &job.spec;
         let shape = Shape {

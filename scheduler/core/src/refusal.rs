@@ -66,6 +66,9 @@ pub enum Refusal {
     /// A limit on one user's jobs.
     #[error("{0}")]
     OverLimit(String),
+    /// One role of a job is refused.
+    #[error("role {0}: {1}")]
+    OfRole(String, Box<Refusal>),
 }
 
 /// Nodes that have not said of which group they are have none.
@@ -88,6 +91,7 @@ impl Refusal {
             | Refusal::TooLarge { .. }
             | Refusal::NoSuchNode(_)
             | Refusal::BeyondQuota { .. } => ErrorKind::InvalidArgument,
+            Refusal::OfRole(_, refusal) => refusal.kind(),
             Refusal::NotNow(_) => ErrorKind::Unsupported,
             Refusal::OverLimit(_) => ErrorKind::QuotaExceeded,
             Refusal::NoJob(_) | Refusal::NoNode(_) | Refusal::NoGroup { .. } | Refusal::NoMaintenance(_) => {

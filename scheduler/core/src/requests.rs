@@ -107,7 +107,8 @@ impl Core {
         let by_type = roles.iter().map(least_held).fold(Held::default(), Held::plus).by_type;
         for role in &roles {
             let of_group = roles.iter().filter(|other| other.group == role.group);
-            self.possible(role, now)?;
+            let name = || role.role.as_ref().map(|role| role.name.clone()).unwrap_or_default();
+            self.possible(role, now).map_err(|refusal| Refusal::OfRole(name(), Box::new(refusal)))?;
             self.check_quota(
                 role,
                 Held { by_type, ..of_group.map(least_held).fold(Held::default(), Held::plus) },

@@ -70,7 +70,11 @@ impl Need<'_> {
     fn place(&self, view: &View<'_>, booked: &mut BTreeMap<NodeId, Option<Node>>) -> Option<Vec<NodeId>> {
         let (core, has_left) = (view.core, |job| view.has_left(job));
         let (mut fitting, mut partly_used) = (Vec::new(), BTreeSet::new());
-        for id in Some(view.candidates(self)).filter(|nodes| nodes.len() >= self.nodes)? {
+        let candidates = view.candidates(self);
+        if candidates.len() < self.nodes {
+            return None;
+        }
+        for id in candidates {
             let is_usable = |s: &&Standing| s.kind.group == self.group && (view.is_open)(id, s);
             let Some(standing) = core.capacity.standing(id).filter(is_usable) else { continue };
             let free = match booked.get(&id) {

@@ -145,6 +145,8 @@ fn a_role_gives_up_the_only_node_that_suits_another() {
     assert_eq!([b.nodes_of(trainer), b.nodes_of(server)], [[2], [1]]);
     let too_much = refusal(&mut b, with_server(shared(2, 4), picky)).to_string();
     assert!(too_much.contains("do not fit together"), "{too_much}");
+    let too_large = refusal(&mut b, with_server(shared(1, 1), shared(1, 9))).to_string();
+    assert!(too_large.starts_with("role server: no node has 9 GPUs"), "{too_large}");
 }
 
 #[test]
@@ -172,6 +174,8 @@ fn a_failed_server_restarts_alone_on_its_seat_until_its_limit() {
     );
     assert_eq!(b.core.job(server).unwrap().attempt().unwrap().master_port, 20_001);
     b.run(server);
+    let why = b.core.why(trainer, b.now);
+    assert!(why[1].starts_with("its role server (j2) runs again; attempt 1 ended: rank 0"), "{why:?}");
     b.end(server, 3);
     b.end(trainer, 143);
     assert_eq!(b.states(job), [Failed; 2]);

@@ -629,9 +629,13 @@ impl JobSpec {
 
     /// The job's choice, or else the site's. A site restarts no job that is interactive or must not run twice.
     pub fn hang_action(&self, policy: &Policy) -> HangAction {
+        self.hang_action_or(policy.on_hang)
+    }
+
+    pub(crate) fn hang_action_or(&self, default: HangAction) -> HangAction {
         match self.on_hang.as_str() {
             "restart" => HangAction::Restart,
-            "" if !self.no_requeue && !self.is_interactive() => policy.on_hang,
+            "" if !self.no_requeue && !self.is_interactive() => default,
             _ => HangAction::Report,
         }
     }

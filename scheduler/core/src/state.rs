@@ -146,6 +146,7 @@ pub(crate) enum Planted {
     ReservationOutdated,
     StaleHangAccepted,
     HangActionIgnored,
+    AnyStallRequeued,
     SameStepRetried,
     StorageFenceSkipped,
     UnsentWritesIgnored,

@@ -128,6 +128,14 @@ fn external_fault_line(attempt: &Attempt) -> Option<String> {
     ))
 }
 
+/// What became of a role that has exited or restarted.
+fn ended_role_line(role: &Job) -> Option<String> {
+    let ended = role.attempts.iter().rfind(|attempt| !attempt.end_reason.is_empty())?;
+    let state = if ended.epoch == role.epoch() { "no longer runs" } else { "runs again" };
+    let (name, id, epoch) = (role.role_name(), role.id, ended.epoch.0);
+    Some(format!("its role {name} ({id}) {state}; attempt {epoch} ended: {}", ended.end_reason))
+}
+
 impl Core {
     /// What keeps a pending job out of the queue.
     pub(crate) fn obstacle(&self, id: JobId, now: Now) -> Option<Obstacle> {
@@ -226,6 +234,9 @@ impl Core {
         if job.spec.is_elastic() && matches!(job.state, JobState::Starting | JobState::Running) {
             lines.push(format!("it has {} of {} nodes", job.nodes(), job.spec.size()));
             lines.extend(self.explain_growth(job, now));
+        }
+        if job.state == JobState::Running {
+            lines.extend(self.side_roles(id).iter().filter_map(|role| ended_role_line(self.jobs.get(role)?)));
         }
         if job.state.is_final() || job.state == JobState::Running {
             for attempt in job.attempts.iter().rev().skip(1).take(3).filter(|a| !a.end_reason.is_empty()) {

@@ -222,7 +222,8 @@ impl Diagnosis {
         Some(hung.or(crashed).unwrap_or(highest)).filter(|step| *step > 0)
     }
 
-    fn open_hang(&self) -> Option<&Incident> {
+    /// The hang that still continues.
+    pub fn open_hang(&self) -> Option<&Incident> {
         self.record.incidents.iter().rfind(|i| i.kind() == IncidentKind::Hang && i.ended_unix_ms == 0)
     }
 

@@ -221,13 +221,10 @@ impl Diagnoses {
         for id in self.watched.keys().copied().collect::<Vec<_>>() {
             let (Some(job), Some(diagnosis)) = (core.job(id), self.jobs.get_mut(&id)) else { continue };
             let outputs = diagnosis.tick(&settings(job, core.policy()), now);
+            let stall = diagnosis.open_hang().map(|_| Observation::Stall);
             self.perform(job, job.epoch(), outputs, core.policy(), now, &mut tasks);
-            let is_open_hang = |i: &&wire::Incident| i.kind() == IncidentKind::Hang && i.ended_unix_ms == 0;
-            let after_new_address = (self.incidents(id).iter().rfind(is_open_hang))
-                .filter(|_| core.node_with_new_address(job, now.unix_ms).is_some())
-                .map(|_| Observation::Hang { node: None, reason: "the job hangs".into() });
-            let watch = self.watched.get_mut(&id).filter(|watch| !watch.is_saving);
-            if let Some(observation) = watch.and_then(|watch| watch.restart.take().or(after_new_address)) {
+            let Some(watch) = self.watched.get_mut(&id).filter(|watch| !watch.is_saving) else { continue };
+            for observation in stall.into_iter().chain(watch.restart.take()) {
                 tasks.push(Task::Event(Event::Observed { job: id, epoch: job.epoch(), observation }));
             }
         }

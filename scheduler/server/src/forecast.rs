@@ -4,7 +4,7 @@ use crate::actor::{Handle, View};
 use crate::convert::status;
 use firefly_proto::scheduler as wire;
 use firefly_types::{ErrorKind, JobId};
-use scheduler_core::{DryRun, ExpectedStart, Forecast, Job, JobSpec, JobState};
+use scheduler_core::{DryRun, DryRunResult, ExpectedStart, Forecast, Job, JobSpec, JobState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
@@ -60,12 +60,15 @@ impl Forecasts {
 }
 
 async fn run<T: Send + 'static>(
-    mut dry_run: DryRun,
-    run: impl FnOnce(&mut DryRun) -> T + Send + 'static,
+    dry_run: DryRun,
+    run: impl FnOnce(DryRun) -> DryRunResult<T> + Send + 'static,
 ) -> Result<T, Status> {
     let (sender, result) = tokio::sync::oneshot::channel();
-    // Freeing the copy takes nearly as long as the run, so the result is sent first.
-    tokio::task::spawn_blocking(move || sender.send(run(&mut dry_run)).ok());
+    tokio::task::spawn_blocking(move || {
+        // The copy is freed only after the result has been sent.
+        let ended = run(dry_run);
+        sender.send(ended.result).ok();
+    });
     result
         .await
         .map_err(|_| status(ErrorKind::Internal, "cannot forecast the queue; see the scheduler's log"))

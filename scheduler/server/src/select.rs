@@ -37,6 +37,14 @@ impl Selection {
         if let Some(found) = role.or_else(|| Self::named(core, wanted, caller)) {
             return Ok(found);
         }
+        if let Some((job, role)) = Self::job_of_role(core, wanted, caller) {
+            caller.check_user(job)?;
+            let known = Vec::from_iter(core.roles(job).map(Job::role_name)).join(", ");
+            return Err(status(
+                ErrorKind::NotFound,
+                format!("{} has no role {role:?}: its roles are {known}", job.id),
+            ));
+        }
         let nothing = || {
             let what = match wanted.parse::<JobId>() {
                 Ok(id) if core.is_past(id) => format!(
@@ -71,13 +79,17 @@ impl Selection {
 
     /// The role that `JOB+ROLE` selects, by its name or, as in Slurm, by its position.
     pub(crate) fn role(core: &Core, wanted: &str, caller: &Caller) -> Option<JobId> {
-        let (job, role) = wanted.rsplit_once('+')?;
-        let job = core
-            .job(*Self::named(core, job, caller)?.jobs().first()?)
-            .filter(|job| job.spec.role.is_some())?;
+        let (job, role) = Self::job_of_role(core, wanted, caller)?;
         let is_meant =
             |(index, other): &(usize, &Job)| other.role_name() == role || role.parse() == Ok(*index);
         core.roles(job).enumerate().find(is_meant).map(|(_, role)| role.id)
+    }
+
+    /// The job of `JOB+ROLE`, if it has roles, and the text after it.
+    fn job_of_role<'a>(core: &'a Core, wanted: &'a str, caller: &Caller) -> Option<(&'a Job, &'a str)> {
+        let (job, role) = wanted.rsplit_once('+')?;
+        let job = core.job(*Self::named(core, job, caller)?.jobs().first()?)?;
+        job.spec.role.is_some().then_some((job, role))
     }
 
     fn named(core: &Core, wanted: &str, caller: &Caller) -> Option<Self> {
@@ -203,6 +215,26 @@ mod tests {
         assert_eq!(after("j2"), [(2, false)]);
         assert_eq!(after("j2[0]"), [(2, true)]);
         assert_eq!(after("j2[0,4]"), [(2, true), (3, true)]);
+    }
+
+    #[test]
+    fn a_misspelled_role_is_answered_with_the_roles() {
+        let role = |name: &str| JobSpec {
+            role: Some(scheduler_core::Role { name: name.into(), ..Default::default() }),
+            command: vec!["x".into()],
+            nodes: 1,
+            ranks_per_node: 1,
+            ..JobSpec::default()
+        };
+        let (mut core, spec) =
+            (Core::new(Policy::default()), JobSpec { roles: vec![role("server")], ..role("trainer") });
+        core.step(Event::Submit { spec, key: String::new() }, Now { mono: Nanos(1), unix_ms: 1 });
+        let find = |wanted| Selection::find(&core, wanted, &Caller::member());
+        assert_eq!(find("j1+server").unwrap(), Selection::One(JobId(2)));
+        assert_eq!(
+            find("j1+sever").unwrap_err().message(),
+            "j1 has no role \"sever\": its roles are trainer, server"
+        );
     }
 
     #[test]

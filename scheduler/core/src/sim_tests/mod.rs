@@ -120,6 +120,7 @@ fn no_history_breaks_a_promise() {
         "updated jobs",
         "no-progress breakers",
         "restarts after hangs",
+        "hangs after a change of address",
         "same-step breakers",
         "lost ranks stopped later",
         "ranks released by a fence",
@@ -136,13 +137,14 @@ fn no_history_breaks_a_promise() {
 }
 
 /// Seeds that find the rarest bugs. The search tries them first.
-const KNOWN_SEEDS: [(Planted, u64); 7] = [
+const KNOWN_SEEDS: [(Planted, u64); 8] = [
     (Planted::ElasticUnbounded, 69),
     (Planted::StaleEpochAccepted, 19),
     (Planted::RequeueKeepsTimeUsed, 192),
     (Planted::PreemptSignalIgnored, 22),
     (Planted::StaleHangAccepted, 3),
     (Planted::HangActionIgnored, 3),
+    (Planted::AnyStallRequeued, 10),
     (Planted::SameStepRetried, 1_359),
 ];
 
@@ -176,6 +178,7 @@ fn every_planted_bug_is_found() {
         Planted::PreemptSignalIgnored,
         Planted::StaleHangAccepted,
         Planted::HangActionIgnored,
+        Planted::AnyStallRequeued,
         Planted::SameStepRetried,
         Planted::StorageFenceSkipped,
         Planted::UnsentWritesIgnored,

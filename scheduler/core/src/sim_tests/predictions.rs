@@ -182,7 +182,7 @@ impl Site {
 type Predictor = fn(&Core, Now) -> Forecast;
 
 fn dry_run(core: &Core, now: Now) -> Forecast {
-    core.dry_run(now).forecast()
+    core.dry_run(now).forecast().result
 }
 
 /// Checks the predicted order. Returns the number of predicted starts.

@@ -2,6 +2,9 @@
 //! outlive their leases; user code that saves, crashes, hangs or ignores requests; people who change
 //! their minds; a scheduler that crashes between any two decisions.
 
+mod observations;
+mod people;
+mod policies;
 mod roles;
 mod storage;
 
@@ -9,6 +12,7 @@ use super::books::Books;
 use crate::state::{Out, Planted};
 use crate::*;
 use firefly_types::{AttemptEpoch, JobId, Nanos, NodeId, Rank};
+use policies::{policy, team_policy};
 use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,98 +21,6 @@ use std::time::Duration;
 const SLOTS: u32 = 4;
 const GPUS: u32 = 2;
 const NODES: u32 = 6;
-const USERS: [&str; 3] = ["ann", "bob", "eve"];
-
-/// The policy of a seed; some change it under way.
-fn policy(variant: u64) -> Policy {
-    let quota = |user: &str, nodes, gpus| Quota { user: user.into(), nodes, gpus, ..Quota::default() };
-    let mut policy = Policy {
-        silent_after_ms: 2_000,
-        agent_lease_ms: 10_000,
-        orphan_lease_ms: 30_000,
-        orphan_margin_ms: 3_000,
-        start_timeout_ms: 20_000,
-        restart_initial_ms: 500,
-        restart_max_ms: 8_000,
-        stable_after_ms: 60_000,
-        max_unstable_attempts: 12,
-        max_finished_jobs: 30,
-        half_life_ms: 20_000,
-        overdue_after_ms: 30_000,
-        quantum_ms: 3_000,
-        quantum_costs: 2,
-        time_slice_ms: 60_000,
-        suspend_grace_ms: 4_000,
-        suspend_cost_ms: 1_000,
-        avoid_ms: 30_000,
-        strike_window_ms: 60_000,
-        auto_cordon_window_ms: 20_000,
-        maintenance_lead_ms: 5_000,
-        exempt_priority: 4,
-        max_fault_requeues: 1,
-        on_node_loss: if variant % 3 == 2 { NodeLossAction::Fence } else { NodeLossAction::Wait },
-        ..Policy::default()
-    };
-    if variant & 1 == 1 {
-        policy.quotas = vec![quota("*", Some(3), Some(8)), quota("eve", Some(2), Some(3))];
-    }
-    if variant & 2 == 2 {
-        policy.no_progress = 1;
-        policy.overtake_permille = 250;
-        policy.groups = [(String::new(), GroupPolicy { nodes: 0, standbys: 1 })].into();
-    }
-    if variant & 4 == 4 {
-        policy.demotions = vec![Demotion { from: 3, to: 1, after_ms: 4_000 }];
-        policy.teams = [(
-            "t".to_owned(),
-            Team {
-                shares: 2,
-                users: [("ann".to_owned(), 1), ("bob".to_owned(), 3)].into(),
-                ..Team::default()
-            },
-        )]
-        .into();
-    }
-    policy.max_same_step_failures = if variant % 5 == 3 { 0 } else { 3 };
-    if variant % 5 == 4 {
-        (policy.on_hang, policy.max_hang_restarts, policy.max_same_step_failures) =
-            (HangAction::Restart, 2, 2);
-    }
-    if variant % 16 == 15 {
-        // About four jobs, so that size evicts finished jobs long before their number does.
-        policy.max_job_bytes_per_user = 10_000;
-    }
-    match variant / 8 % 10 {
-        0 => policy.backfill = Backfill::Unreserved,
-        1 => policy.backfill = Backfill::Easy,
-        2 => {
-            policy.backfill = Backfill::None;
-            policy.order = vec![OrderBy::Overdue, OrderBy::Age];
-            policy.borrow = false;
-        }
-        3 => policy.preset = Some(Preset::Easy),
-        4 => policy.preset = Some(Preset::EasyFairShare),
-        5 => policy.preset = Some(Preset::Fifo),
-        6 => policy.preset = Some(Preset::Default),
-        _ => {}
-    }
-    policy
-}
-
-fn team_policy(variant: u64) -> Policy {
-    let members = if variant.is_multiple_of(7) { ["ann", "eve"] } else { ["ann", "bob"] };
-    let team = Team {
-        users: members.map(|user| (user.to_owned(), 1)).into(),
-        gpus: [("h100".to_owned(), GPUS), ("*".to_owned(), 3 * GPUS)].into(),
-        max_time_limit_ms: Some(MAX_TIME_LIMIT_MS),
-        // A world lasts only minutes, so a budget runs out by a change of the policy.
-        budget_gpu_hours: Some(variant % 4),
-        ..Team::default()
-    };
-    Policy { teams: [("t".to_owned(), team)].into(), ..policy(variant) }
-}
-
-const MAX_TIME_LIMIT_MS: u64 = 50_000;
 
 #[derive(Clone, Debug, PartialEq)]
 enum SimState {
@@ -143,6 +55,14 @@ struct SimNode {
     outbox: VecDeque<RankReport>,
     sent: Vec<RankReport>,
     last_contact: Nanos,
+    /// The last number of its address, and when it got that.
+    address: (u32, u64),
+}
+
+impl SimNode {
+    fn address(&self) -> String {
+        format!("10.0.0.{}", 1 + self.address.0)
+    }
 }
 
 /// Proof that interesting states were visited.
@@ -161,6 +81,10 @@ pub(super) struct World {
     has_roles: bool,
     /// Whether the nodes have GPU models, and a team has limits and reservations.
     has_teams: bool,
+    /// Whether nodes reconnect with new addresses.
+    has_new_addresses: bool,
+    /// The addresses with which the attempts started.
+    addresses: BTreeMap<(JobId, AttemptEpoch, NodeId), String>,
     planted: Option<Planted>,
     disk: BTreeMap<(u8, u64, String), Record>,
     nodes: BTreeMap<NodeId, SimNode>,
@@ -196,6 +120,8 @@ impl World {
             variant: seed,
             has_teams,
             has_roles: matches!(seed % 11, 1 | 2 | 4 | 9),
+            has_new_addresses: seed % 17 == 10,
+            addresses: BTreeMap::new(),
             storage: matches!(seed % 7, 2 | 4).then(|| storage::Storage::new(seed)),
             planted,
             disk: BTreeMap::new(),
@@ -235,6 +161,7 @@ impl World {
         }
         self.core.check()?;
         self.signalled_jobs_resume()?;
+        self.note_addresses(&decisions);
         self.roles_stay_together(&decisions)?;
         if self.trace.is_multiple_of(8) {
             self.nobody_is_missed()?;
@@ -433,11 +360,14 @@ impl World {
         node.linked = true;
         node.outbox.clear();
         node.last_contact = self.now.mono;
+        if self.has_new_addresses && self.observer.random_bool(0.5) {
+            node.address = (node.address.0 + 1, self.now.unix_ms);
+        }
         let inventory = node.ranks.iter().map(|(key, rank)| report_of(*key, rank)).collect();
         let place = |level: u32| format!("{level}");
         let info = NodeInfo {
             host: id.to_string(),
-            address: "10.0.0.1".into(),
+            address: node.address(),
             cores: SLOTS,
             slots: SLOTS,
             memory_bytes: 1 << 30,
@@ -683,46 +613,14 @@ impl World {
         if self.variant % 5 >= 3 {
             self.observe()?;
         }
+        if self.has_new_addresses {
+            self.observe_stall()?;
+        }
         self.act_on_storage(false)?;
         if self.core.nodes().any(|n| !n.strays.is_empty()) {
             self.see("stray ranks");
         }
         self.judge()
-    }
-
-    /// The diagnosis reports on an attempt, which may have been replaced since.
-    fn observe(&mut self) -> Check {
-        let started: Vec<&Job> =
-            self.core.jobs().filter(|j| !j.state.is_final() && j.epoch().0 > 0).collect();
-        let Some(before) = started.get(self.observer.random_range(0..started.len().max(4))) else {
-            return Ok(());
-        };
-        let (job, is_stale) = (before.id, self.observer.random_ratio(1, 4));
-        let epoch = AttemptEpoch(before.epoch().0 - u32::from(is_stale));
-        let is_running = |job: &Job| job.attempt().is_some_and(|attempt| attempt.stage == Stage::Running);
-        let (was_running, current) = (is_running(before), before.epoch());
-        let site_restarts = self.core.policy().on_hang == HangAction::Restart
-            && !before.spec.no_requeue
-            && !before.spec.is_side_role();
-        let restarts = before.spec.on_hang == "restart" || site_restarts;
-        let node = before.attempt().map(Attempt::master);
-        let observation = match self.observer.random_range(0..8) {
-            0..2 => Observation::Hang { node, reason: "hung".into() },
-            2 => Observation::Activity { step: 3 },
-            _ => Observation::FailureStep(Some(7)),
-        };
-        let must_end =
-            matches!(observation, Observation::Hang { .. }) && was_running && restarts && !is_stale;
-        self.step(Event::Observed { job, epoch, observation }, false)?;
-        let Some(after) = self.core.job(job).filter(|_| was_running) else { return Ok(()) };
-        let has_ended = after.attempts.iter().any(|a| a.epoch == current && a.end_reason == "hung");
-        if has_ended != must_end || (has_ended && node.is_some_and(|node| !after.avoid.contains_key(&node))) {
-            return Err(format!(
-                "{job} ended after a hang: {has_ended}; expected: {must_end}; avoids {:?}",
-                after.avoid
-            ));
-        }
-        Ok(())
     }
 
     fn power_off(&mut self, id: NodeId) {
@@ -767,196 +665,10 @@ impl World {
         }
     }
 
-    /// Somebody does something with a job.
-    fn person(&mut self) -> Check {
-        let Some(job) = self.pick_job().map(|job| self.core.main_role(job)) else { return Ok(()) };
-        let reason = "because".to_owned();
-        match self.rng.random_range(0..10) {
-            8 => {
-                let epoch = self.core.job(job).map_or(AttemptEpoch(0), Job::epoch);
-                self.books.requeue_asked = Some(job);
-                let answer = self.step(Event::Requeue { job, reason, hold: false }, true)?;
-                self.books.requeue_asked = None;
-                if answer == Some(Answer::Job(job)) {
-                    self.books.requeue_promised.insert(job, epoch);
-                }
-            }
-            9 => {
-                let time_limit_ms = Some(self.rng.random_range(6_000..60_000));
-                let update =
-                    JobUpdate { time_limit_ms, is_privileged: job.0 % 2 == 0, ..JobUpdate::default() };
-                self.step(Event::Update { job, update: Box::new(update) }, true)?;
-            }
-            0..2 => {
-                if self.step(Event::Stop { job, reason }, true)? == Some(Answer::Job(job)) {
-                    self.books.stop_promised.insert(job);
-                }
-            }
-            2 => {
-                if self.step(Event::Hold { job, reason }, true)? == Some(Answer::Job(job)) {
-                    let epoch = self.core.job(job).map_or(AttemptEpoch(0), Job::epoch);
-                    self.books.held.insert(job, epoch);
-                }
-            }
-            3 => {
-                if self.step(Event::Suspend { job, reason }, true)? == Some(Answer::Job(job)) {
-                    self.see("suspensions by people");
-                    let epoch = self.core.job(job).map_or(AttemptEpoch(0), Job::epoch);
-                    self.books.held.insert(job, epoch);
-                }
-            }
-            4..6 => {
-                let held: Vec<JobId> = self.core.jobs().filter(|j| j.hold.is_some()).map(|j| j.id).collect();
-                for job in held {
-                    // Whether or not the answer comes: from here on it may start.
-                    self.books.held.remove(&job);
-                    self.step(Event::Resume { job }, true)?;
-                }
-            }
-            6 => {
-                let priority = self.rng.random_range(0..4);
-                self.step(Event::SetPriority { job, priority }, true)?;
-            }
-            _ => {
-                let rank = self.rng.random_range(-3..3);
-                self.step(Event::SetUserRank { job, rank }, true)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Somebody does something with the site.
-    fn operator(&mut self, id: NodeId) -> Check {
-        match self.rng.random_range(0..10) {
-            0..3 => {
-                let cordon = self.rng.random_bool(0.3);
-                self.step(Event::Cordon { node: id, cordon, reason: "test".into() }, true)?;
-            }
-            3..7 => {
-                const FAULTS: [Fault; 4] = [Fault::Gpu, Fault::Network, Fault::Storage, Fault::Host];
-                let fault = FAULTS[self.rng.random_range(0..FAULTS.len())];
-                let critical = self.rng.random_bool(0.4);
-                let evidence = "Xid 79".to_owned();
-                self.see("faults of nodes");
-                self.step(Event::Health { node: id, fault, critical, evidence }, true)?;
-            }
-            7 => {
-                let from = self.now.unix_ms + self.rng.random_range(0..8_000);
-                self.windows += 1;
-                let window = Maintenance {
-                    team: if self.has_teams && !self.windows.is_multiple_of(4) { "t" } else { "" }.into(),
-                    id: self.windows % 3,
-                    nodes: [id, NodeId(1 + id.0 % NODES)].into(),
-                    from_unix_ms: from,
-                    until_unix_ms: from + 6_000,
-                    reason: "fans".into(),
-                };
-                if self.core.node(id).is_some() {
-                    self.step(Event::Maintain(window), true)?;
-                }
-            }
-            8 => {
-                let known = self.windows % 3;
-                self.step(Event::CancelMaintenance { id: known }, true)?;
-                if self.step(Event::RemoveNode { node: id }, true)? == Some(Answer::Node(id)) {
-                    self.see("removed nodes");
-                }
-            }
-            _ => {
-                self.variant = self.rng.random_range(0..1_000);
-                self.see("changed policies");
-                let policy = if self.has_teams { team_policy(self.variant) } else { policy(self.variant) };
-                self.step(Event::Configure(Box::new(policy)), true)?;
-            }
-        }
-        Ok(())
-    }
-
     /// In most worlds somebody always waits, and the scheduler crashes all the time; in some, elastic jobs find nodes
     /// that stay idle.
     fn calm(&self) -> bool {
         self.variant % 9 == 3
-    }
-
-    fn submit(&mut self) -> Check {
-        let whole = self.rng.random_bool(0.5);
-        let nodes = if whole && !self.calm() { self.rng.random_range(1..=NODES) } else { 1 };
-        let elastic = whole && (self.calm() || self.rng.random_ratio(1, 3));
-        let most_nodes =
-            if elastic { self.rng.random_range(nodes..=if self.calm() { 3 } else { NODES + 2 }) } else { 0 };
-        let suspendable = self.rng.random_bool(0.7);
-        let limited = self.rng.random_bool(0.3);
-        let array = if self.rng.random_ratio(1, 8) { self.rng.random_range(2..5) } else { 0 };
-        let mut spec = JobSpec {
-            name: "job".into(),
-            command: vec!["true".into()],
-            user: USERS[self.rng.random_range(0..USERS.len())].into(),
-            nodes,
-            most_nodes,
-            ranks_per_node: self.rng.random_range(1..=SLOTS),
-            gpus_per_node: self.rng.random_range(0..=GPUS),
-            exclusive: whole,
-            priority: self.rng.random_range(0..5),
-            max_restarts: self.rng.random_range(0..3),
-            suspendable,
-            one_zone: self.rng.random_bool(0.3),
-            time_limit_ms: if limited { self.rng.random_range(6_000..60_000) } else { 0 },
-            progress_timeout_ms: if self.rng.random_ratio(1, 6) { 5_000 } else { 0 },
-            array,
-            array_parallel: array.min(2),
-            ..JobSpec::default()
-        };
-        if spec.max_restarts == 1 && spec.priority % 2 == 1 && nodes < NODES {
-            spec.container =
-                Some(Box::new(crate::Container { digest: "sha256:0".into(), ..Default::default() }));
-        }
-        if self.rng.random_ratio(1, 6)
-            && let Some(job) = self.pick_job()
-        {
-            let after = if self.rng.random_bool(0.5) { After::Success } else { After::End };
-            let failure = after == After::End && job.0 % 4 == 0;
-            let starts = after == After::End && job.0 % 4 == 1;
-            let start_delay_ms = starts.then(|| self.rng.random_range(0..2) * 3_000);
-            let corresponding = after == After::Success && job.0 % 2 == 0;
-            spec.after =
-                vec![Dependency { job, after, only: job.0 % 3 == 0, failure, start_delay_ms, corresponding }];
-            if let Some(other) = self.pick_job().filter(|other| other.0 % 2 == 0) {
-                spec.after.push(Dependency::on(other, After::Success));
-                spec.any_dependency = self.rng.random_bool(0.5);
-            }
-        }
-        spec.no_requeue = self.rng.random_ratio(1, 10);
-        if self.variant % 5 == 3 && spec.suspendable && !spec.no_requeue {
-            spec.on_hang = "restart".into();
-        }
-        spec.on_node_loss = ["", "fence", "wait"][spec.priority as usize % 3].into();
-        if self.has_roles {
-            self.vary(&mut spec);
-        }
-        // Some submits repeat an earlier key, as a client does that has seen no answer.
-        let key = format!("k{}", self.rng.random_range(0..200));
-        let is_limited = self.has_teams && self.policy.team_of(&spec.user) == "t";
-        let next = JobId(self.core.next_job);
-        // Most gangs could not get a single model.
-        spec.hardware.is_mixed = self.has_teams;
-        spec.roles.iter_mut().for_each(|role| role.hardware.is_mixed = self.has_teams);
-        let answer = self.step(Event::Submit { spec, key: key.clone() }, true)?;
-        let limit = self.core.job(next).map(|job| job.spec.time_limit_ms).filter(|_| is_limited);
-        if limit.is_some_and(|ms| !(1..=MAX_TIME_LIMIT_MS).contains(&ms)) {
-            return Err(format!("{next} exceeds the maximum time limit: {limit:?}"));
-        }
-        if let Some(Answer::Job(id)) = answer {
-            let known = *self.keys.entry(key.clone()).or_insert(id);
-            if known != id && self.core.job(known).is_some() {
-                return Err(format!("{key} gave {known} and then {id}"));
-            }
-            self.keys.insert(key, id);
-        }
-        // Whether or not the answer came, what is durable exists.
-        for job in self.core.jobs() {
-            self.specs.entry(job.id).or_insert_with(|| JobSpec::clone(&job.spec));
-        }
-        Ok(())
     }
 
     fn deliver(&mut self, id: NodeId) -> Check {
@@ -1037,7 +749,7 @@ impl World {
             self.act().map_err(|e| format!("step {step}: {e}"))?;
             if step % 200 == 199 {
                 // A dry run must also end from states with faults, which `predictions` does not have.
-                let forecast = self.core.dry_run(self.now).forecast();
+                let forecast = self.core.dry_run(self.now).forecast().result;
                 *self.seen.entry("forecast starts").or_default() += forecast.len() as u64;
             }
         }
