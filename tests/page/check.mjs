@@ -45,6 +45,8 @@ const VIEWS = {
 /** Limits for the first load of a page. */
 const MAX_MS = 1000;
 const MAX_BYTES = 200_000;
+/** After this time, the large site has no forecast to reuse, so that a page waits for a new one. */
+const FORECAST_EXPIRY_MS = 7000;
 const MARKUP = "<img src=x onerror=document.title='HACKED'>";
 
 mkdirSync(screenshots, { recursive: true });
@@ -220,11 +222,15 @@ async function measure(link) {
   const first = await open(context);
   await first.goto(link);
   await first.getByRole("button", { name: "Log out" }).waitFor();
+  const storageState = await context.storageState();
+  // This tab would go on polling, beside the page that is timed.
+  await context.close();
   console.log("first view with 10,000 nodes and 50,000 jobs:");
   for (const path of ["/", "/jobs", "/queue", "/nodes", "/accounts"]) {
     // An empty cache, with only the session token.
-    const fresh = await browser.newContext({ ...VIEWS.light, storageState: await context.storageState() });
+    const fresh = await browser.newContext({ ...VIEWS.light, storageState });
     const page = await open(fresh);
+    await page.waitForTimeout(FORECAST_EXPIRY_MS);
     const meter = await fresh.newCDPSession(page);
     let bytes = 0;
     await meter.send("Network.enable");
