@@ -192,7 +192,7 @@ sim: setup-build ## More simulation: make sim SEEDS=20000 FROM=7000
 
 .PHONY: sim-sched
 sim-sched: setup-build ## How well the scheduler schedules, simulated: make sim-sched OPENB=DIR SCHED_SEEDS=5
-	cargo bench --workspace --bench quality -- --seeds $(SCHED_SEEDS) $(if $(OPENB),--openb $(OPENB)) $(ARGS)
+	cargo bench -p scheduler-sim --bench quality -- --seeds $(SCHED_SEEDS) $(if $(OPENB),--openb $(OPENB)) $(ARGS)
 
 .PHONY: faults
 faults: build ## Real processes under faults, with a history checker: make faults SECONDS=600 SEED=7
