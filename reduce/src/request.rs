@@ -363,7 +363,7 @@ impl Request<'_> {
                         two_levels(self.task(shape, way, op, input, RawBuf { ptr: output, count }))
                     } else {
                         let part = self.part(shape, op, input.ptr, output, count);
-                        between(Between::reduce(part, self.algorithm(shape, way, count), root))
+                        between(Between::reduce(part, self.algorithm(shape, way, count), root, me))
                     }
                 };
                 (descriptor, body)

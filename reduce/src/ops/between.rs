@@ -54,6 +54,10 @@ pub(crate) struct Part {
 }
 
 impl Part {
+    fn place(&self, rank: u32) -> usize {
+        self.members.iter().position(|&member| member == rank).expect("this rank takes part")
+    }
+
     fn zones(&self) -> Zones {
         Zones::new(self.members.iter().map(|&rank| self.placement.zone(rank)))
     }
@@ -72,7 +76,6 @@ impl Between {
     /// Every member gets the reduction.
     pub(crate) fn all_reduce(part: Part, algorithm: Algorithm, me: u32) -> Self {
         let n = part.members.len();
-        let place = || part.members.iter().position(|&r| r == me).expect("this rank takes part");
         let bytes = part.count * part.last.from.size();
         let small = bytes <= crate::wire::EAGER_BYTES && bytes * n <= GATHER_BYTES;
         match algorithm {
@@ -82,15 +85,15 @@ impl Between {
             Algorithm::Doubling => Self::Rounds(Rounds::doubling(part)),
             Algorithm::Halving if n.is_power_of_two() => Self::Rounds(Rounds::halving(part)),
             Algorithm::Fold => {
-                let me = place();
+                let me = part.place(me);
                 Self::Pipeline(Pipeline::fold(part, me))
             }
             Algorithm::Ring => {
-                let routes = routes::ring(&part.zones(), place());
+                let routes = routes::ring(&part.zones(), part.place(me));
                 Self::Pipeline(Pipeline::new(part, routes))
             }
             Algorithm::Tree => {
-                let routes = routes::two_trees(&part.zones(), place());
+                let routes = routes::two_trees(&part.zones(), part.place(me));
                 Self::Pipeline(Pipeline::new(part, routes))
             }
             _ => Self::direct(part, Wanted::ByAll),
@@ -98,10 +101,11 @@ impl Between {
     }
 
     /// `root` gets the reduction.
-    pub(crate) fn reduce(part: Part, algorithm: Algorithm, root: u32) -> Self {
+    pub(crate) fn reduce(part: Part, algorithm: Algorithm, root: u32, me: u32) -> Self {
         match algorithm {
             Algorithm::Binomial if part.inner.is_some() && part.count > 0 && part.members.len() > 1 => {
-                Self::Rounds(Rounds::fold(part, root))
+                let (root, me) = (part.place(root), part.place(me));
+                Self::Pipeline(Pipeline::fold_to(part, root, me))
             }
             // Of two members one would only get its half back.
             Algorithm::Direct if part.members.len() > 2 => Self::direct(part, Wanted::By(root)),
@@ -126,8 +130,7 @@ impl Between {
     /// Every member gets `root`'s input.
     pub(crate) fn broadcast(part: Part, algorithm: Algorithm, root: u32, me: u32) -> Self {
         let n = part.members.len();
-        let place = |rank| part.members.iter().position(|&r| r == rank).expect("this rank takes part");
-        let (root, me) = (place(root), place(me));
+        let (root, me) = (part.place(root), part.place(me));
         let routes = match algorithm {
             _ if n == 1 => routes::star(n, root, me),
             Algorithm::Binomial => routes::binomial(n, root, me),

@@ -1,5 +1,4 @@
-//! All-reduce by recursive doubling and by halving and doubling, and reduce by a binomial tree, all along
-//! the canonical tree.
+//! All-reduce by recursive doubling and by halving and doubling, along the canonical tree.
 //!
 //! Blocks of 2^k members are the subtrees of height k. In round k of the doubling, every member of a
 //! block gets the partial result of the sibling block and combines the two, the lower block's on the
@@ -9,12 +8,8 @@
 //! Halving does the same with pairs at distance 2^k, each of which keeps one half of what it still
 //! has; then the results are gathered in the opposite order. It needs a power of two of members.
 //!
-//! The binomial tree is doubling in which one member of each block holds its result: the root in its own
-//! blocks, the first member in others.
-//!
 //! Cost of S bytes over n members: doubling log2 n rounds, S log2 n bytes each way; halving 2 log2 n
-//! rounds, 2 (n-1)/n S bytes each way; binomial log2 n rounds, S log2 n bytes into the root. Partial
-//! results of 16-bit elements are f32: twice the bytes.
+//! rounds, 2 (n-1)/n S bytes each way. Partial results of 16-bit elements are f32: twice the bytes.
 
 use super::Context;
 use super::between::Part;
@@ -30,8 +25,6 @@ const GATHER: u32 = 1 << 8;
 enum Scheme {
     Doubling,
     Halving,
-    /// Everything to this member.
-    Fold(usize),
 }
 
 /// See the module.
@@ -64,12 +57,6 @@ impl Rounds {
     pub(super) fn halving(part: Part) -> Self {
         assert!(part.members.len().is_power_of_two());
         Self::new(part, Scheme::Halving)
-    }
-
-    /// The result is `root`'s.
-    pub(super) fn fold(part: Part, root: u32) -> Self {
-        let root = part.members.iter().position(|&r| r == root).expect("the root takes part");
-        Self::new(part, Scheme::Fold(root))
     }
 
     fn new(part: Part, scheme: Scheme) -> Self {
@@ -135,22 +122,9 @@ impl Rounds {
         (first, (1usize << k).min(self.members().saturating_sub(first)))
     }
 
-    /// Who has the result of a block at height `k` when everything goes to `root`.
-    fn holder(index: usize, k: u32, root: usize) -> usize {
-        if root >> k == index { root } else { index << k }
-    }
-
     /// Whom this member sends its result to in round k, and whose it gets.
     fn partners(&self, k: u32) -> (Vec<usize>, Option<usize>) {
         let mine = self.me >> k;
-        if let Scheme::Fold(root) = self.scheme {
-            if self.block_of(mine ^ 1, k).1 == 0 {
-                return (Vec::new(), None);
-            }
-            let sibling = Self::holder(mine ^ 1, k, root);
-            let holds = Self::holder(mine >> 1, k + 1, root) == self.me;
-            return if holds { (Vec::new(), Some(sibling)) } else { (vec![sibling], None) };
-        }
         let (_, size) = self.block_of(mine, k);
         let (sibling, siblings) = self.block_of(mine ^ 1, k);
         if siblings == 0 {
@@ -220,12 +194,7 @@ impl Rounds {
         let (current, incoming) = (self.current(), self.block(2).cast_const());
         let target = self.block(self.round as usize % 2);
         let bytes = self.part.count * self.size();
-        let (to, from) = self.partners(self.round);
-        if from.is_none() && !to.is_empty() {
-            // Another member holds the block's result from now on.
-            self.finished = true;
-            return;
-        }
+        let (_, from) = self.partners(self.round);
         if from.is_none() {
             traffic::count(bytes, bytes);
             // SAFETY: both hold count elements; the block of the round before and the input are apart

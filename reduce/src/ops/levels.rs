@@ -184,7 +184,7 @@ impl Task {
         };
         match root {
             None => Between::all_reduce(part, algorithm, rank),
-            Some(root) if way.reduces() => Between::reduce(part, algorithm, root),
+            Some(root) if way.reduces() => Between::reduce(part, algorithm, root, rank),
             Some(root) => {
                 // Elements go as they are.
                 let part = Part { last: Stage::whole(dtype, ReduceOp::Sum, 1), inner: None, ..part };

@@ -98,6 +98,14 @@ impl Pipeline {
         Self { folds: Some(me), ..Self::new(part, routes) }
     }
 
+    /// A reduction along the canonical tree to the member at place `root`. With every root in turn, each member sends and
+    /// receives the same number of bytes.
+    pub(super) fn fold_to(part: Part, root: usize, me: usize) -> Self {
+        let both_ways = routes::fold(part.members.len(), root, me);
+        let route = Route { result_from: None, result_to: Vec::new(), ..both_ways };
+        Self { folds: Some(me), ..Self::new(part, vec![route]) }
+    }
+
     /// Contributions to one chunk of each route.
     fn contributions(&self) -> usize {
         self.before[self.routes.len()]
