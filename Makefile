@@ -315,7 +315,7 @@ bench-data-path: setup-build ## The targets of the data path: measured, and from
 
 .PHONY: bench
 bench: bench-data-path bench-client digits ## Figures, as ratios against peers in the same run
-	@deploy/setup.sh containers checks mpi-peers
+	@deploy/setup.sh containers checks mpi-peers trainers
 	@# Nothing may be compiled while a cluster is measured.
 	$(BUILD_BENCHMARKS) --bench={kernels,coding,fat_tree,cluster,engine,crowd,scale}
 	$(MAKE) python LIB_DIR=$(DIST)

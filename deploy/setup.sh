@@ -31,7 +31,7 @@
 #   deploy/setup.sh vm       Debian's kernel and a system disk, in .cache; after rdma (two minutes)
 #   deploy/setup.sh slurm    Debian's Slurm and MariaDB, unpacked in .cache    (seconds)
 #   deploy/setup.sh mpi      Open MPI and the PMIx library                     (half a minute)
-#   deploy/setup.sh mpi-peers Open MPI 5, MPICH and Intel MPI, in .cache       (half a minute)
+#   deploy/setup.sh mpi-peers Open MPI, MPICH, Intel MPI and oneCCL, in .cache (half a minute)
 #   deploy/setup.sh loaders  DLIO, WebDataset and Streaming, in .cache; after checks (a minute)
 #   deploy/setup.sh torchtitan  the torchtitan of bench-deepseek, in .cache; after checks (seconds)
 #   deploy/setup.sh fs-peers MooseFS, unpacked in .cache; after servers        (seconds)
@@ -342,12 +342,13 @@ for part in "$@"; do
             ;;
         mpi-peers)
             # Each has its own libmpi and mpiexec, so each gets an environment.
-            for packages in openmpi mpich "impi-rt impi-devel"; do
+            # oneccl-cpu needs libccl.so.2 from oneccl, and then replaces that package's library for GPUs.
+            for packages in openmpi mpich "impi-rt impi-devel oneccl oneccl-cpu oneccl-cpu-devel"; do
                 peer=.cache/mpi/${packages%%[ -]*}
                 [ ! -e "$peer/include/mpi.h" ] || continue
                 python3 -m venv "$peer"
                 for package in $packages; do echo "$package==$(tool_version "$package")"; done |
-                    xargs "$peer/bin/pip" install --quiet --disable-pip-version-check --no-deps
+                    xargs -n 1 "$peer/bin/pip" install --quiet --disable-pip-version-check --no-deps
             done
             ;;
         mpi)

@@ -1,37 +1,47 @@
 #!/usr/bin/env python3
-"""All-reduces of ranks on one machine against Open MPI, MPICH and Intel MPI through shared memory, interleaved.
+"""Collectives of ranks on one machine against Open MPI, MPICH, Intel MPI and oneCCL through shared memory, interleaved.
 
-    tests/bench/mpi.py --ff FF [--ranks 2 4 8] [--rounds 7] [--json FILE]
+    tests/bench/mpi.py --library DIR [--ranks 2 4] [--collectives all_reduce ...] [--rounds 5] [--json FILE]
 
-`deploy/setup.sh mpi-peers` installs them. Both sides are programs without Python or torch: `ff reduce perf`, which calls the library as its C ABI does, and
-mpi.c. f32, out of place, the slowest rank's mean over the repeats of a round. Small messages are left out where ranks
-outnumber cores: both sides then measure the kernel's scheduler. So is MPICH, which never yields its core.
+`deploy/setup.sh mpi-peers` installs them. Every side is mpi.c, without Python or torch, and ffreduce is called through
+its C interface. Sums are also timed in bf16, which only oneCCL has. Small messages are left out where ranks outnumber
+cores, because all sides would then measure the kernel's scheduler. So is MPICH, which never yields its core.
 """
 
 import argparse
-import json
+import itertools
 import os
+import re
+import socket
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
 import common
 
-# Repeats and sizes. Samples of a few milliseconds vary too much to compare.
-SMALL = [(20_000, [4, 1 << 10, 4 << 10]), (2000, [16 << 10, 64 << 10])]
-LARGE = [(200, [1 << 20]), (5, [16 << 20, 64 << 20, 256 << 20])]
-PEERS_DIRECTORY = Path(__file__).resolve().parents[2] / ".cache/mpi"
-# Each peer's directory, and the options that keep it on shared memory and let it share cores.
-PEERS = {
-    "Open MPI": ("openmpi", "--allow-run-as-root --oversubscribe --mca pml ob1 --mca btl self,sm"),
+# Repeats and bytes. Samples of a few milliseconds vary too much to compare. Some sizes are odd on purpose.
+SMALL = [(10_000, 16), (10_000, 4 << 10), (2000, 16 << 10), (2000, 50_004), (2000, 64 << 10)]
+LARGE = [(200, 1 << 20), (60, 3_000_004), (10, 16 << 20), (2, 256 << 20)]
+HUGE = [(1, 1 << 30)]
+SUMS = ["all_reduce", "reduce_scatter"]
+COLLECTIVES = [*SUMS, "all_gather", "all_to_all", "broadcast"]
+REPOSITORY = Path(__file__).resolve().parents[2]
+OPEN_MPI = "--allow-run-as-root --oversubscribe --mca pml ob1 --mca btl self,sm"
+INTEL = "-launcher fork -hosts 127.0.0.1 -genv I_MPI_FABRICS shm"
+# Each side's MPI, and the options that keep it on shared memory and let it share cores.
+SIDES = {
+    "Open MPI": ("openmpi", OPEN_MPI),
     "MPICH": ("mpich", "-launcher fork -hosts 127.0.0.1"),
-    "Intel MPI": ("impi", "-launcher fork -hosts 127.0.0.1 -genv I_MPI_FABRICS shm"),
+    "Intel MPI": ("impi", INTEL),
+    "oneCCL": ("impi", INTEL + " -genv CCL_ATL_TRANSPORT mpi -genv CCL_KVS_IFACE lo -genv CCL_LOG_LEVEL error"),
+    "ffreduce": ("openmpi", OPEN_MPI),
 }
 
 
 def output(command: list[str]) -> str:
-    done = subprocess.run(command, capture_output=True, text=True)
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        meeting = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(unused.getsockname()[1])}
+    done = subprocess.run(command, capture_output=True, text=True, env=os.environ | meeting)
     if done.returncode != 0:
         raise SystemExit(f"{' '.join(command)} ended with {done.returncode}:\n{done.stderr}")
     return done.stdout
@@ -41,65 +51,74 @@ def has_cores(ranks: int) -> bool:
     return ranks <= (os.cpu_count() or 1)
 
 
-def compile_for(peer: str, folder: Path) -> Path:
-    root = PEERS_DIRECTORY / PEERS[peer][0]
-    library = min(root.glob("lib/libmpi.so*"), default=None)
-    if library is None:
-        raise SystemExit(f"cannot find {peer} in {root}: run `deploy/setup.sh mpi-peers`")
-    source, program = Path(__file__).with_name("mpi.c"), folder / root.name
-    output(["cc", "-O2", f"-I{root}/include", "-o", str(program), str(source), str(library), f"-Wl,-rpath,{root}/lib"])
+def mpi_of(side: str) -> Path:
+    return REPOSITORY / ".cache/mpi" / SIDES[side][0]
+
+
+def compile_for(side: str, folder: Path, library: Path) -> Path:
+    root = mpi_of(side)
+    libmpi = min(root.glob("lib/libmpi.so*"), default=None)
+    if libmpi is None:
+        raise SystemExit(f"cannot find {side} in {root}: run `deploy/setup.sh mpi-peers`")
+    more = {
+        "oneCCL": ["-DONECCL", f"{root}/lib/libccl.so.1"],
+        "ffreduce": ["-DFFREDUCE", f"-I{REPOSITORY}/reduce/ffi/include", f"{library}/libffreduce.so"],
+    }
+    source, program = Path(__file__).with_name("mpi.c"), folder / side.replace(" ", "-")
+    options = ["-O2", f"-I{root}/include", f"-Wl,-rpath,{root}/lib:{library}", "-o", str(program)]
+    output(["c++" if side == "oneCCL" else "cc", *options, str(source), str(libmpi), *more.get(side, [])])
     return program
 
 
-def mpi(peer: str, program: Path, ranks: int, repeats: int, sizes: list[int]) -> dict[int, float]:
-    directory, options = PEERS[peer]
-    launcher = [str(PEERS_DIRECTORY / directory / "bin/mpiexec"), *options.split(), "-n", str(ranks)]
+def microseconds(side: str, program: Path, ranks: int, arguments: list[str]) -> dict[int, float]:
+    launcher = [str(mpi_of(side) / "bin/mpiexec"), *SIDES[side][1].split(), "-n", str(ranks)]
     # A waiting rank must yield if another one needs its core.
-    if peer == "Intel MPI" and not has_cores(ranks):
+    if SIDES[side][0] == "impi" and not has_cores(ranks):
         launcher[1:1] = ["-genv", "I_MPI_THREAD_YIELD", "2"]
-    lines = output([*launcher, str(program), str(repeats), *map(str, sizes)]).splitlines()
-    return {int(line.split()[0]): float(line.split()[1]) for line in lines}
+    # oneCCL logs to standard output too.
+    lines = re.findall(r"^(\d+) ([\d.]+)$", output([*launcher, str(program), *arguments]), re.MULTILINE)
+    return {int(size): float(time) for size, time in lines}
 
 
-def ours(ff: str, ranks: int, repeats: int, sizes: list[int]) -> dict[int, float]:
-    times = {}
-    for size in sizes:
-        warmup = (repeats + 4) // 5
-        arguments = f"reduce perf all_reduce --json -c 0 -g {ranks} -b {size} -e {size} -n {repeats} -w {warmup}"
-        row = json.loads(output([ff, *arguments.split()]))["results"][0]["rows"][0]
-        times[size] = row["out_of_place"]["time_us"]
-    return times
+def compare(programs: dict[str, Path], ranks: int, collective: str, dtype: str, rounds: int) -> dict[int, dict]:
+    """By size: each side's times, and ours relative to the best peer of the same round."""
+    peers = [side for side in SIDES if side != "ffreduce" and (has_cores(ranks) or side != "MPICH")]
+    peers = peers if dtype == "float" else ["oneCCL"]
+    cases = (SMALL if has_cores(ranks) else []) + LARGE + (HUGE if collective == "all_reduce" else [])
+    arguments = [collective, dtype, *(str(number) for case in cases for number in case)]
+    sides = [*peers, "ffreduce"]
+    runs = [{side: microseconds(side, programs[side], ranks, arguments) for side in sides} for _ in range(rounds)]
+    return {
+        size: {
+            "us": {side: common.spread([run[side][size] for run in runs]) for side in sides},
+            "ratio": common.spread([run["ffreduce"][size] / min(run[peer][size] for peer in peers) for run in runs]),
+        }
+        for _, size in cases
+    }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--ff", required=True, help="path of the ff binary")
-    parser.add_argument("--ranks", type=int, nargs="+", default=[2, 4, 8])
-    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--library", type=Path, required=True, help="the directory of libffreduce.so")
+    parser.add_argument("--ranks", type=int, nargs="+", default=[2, 4])
+    parser.add_argument("--collectives", nargs="+", choices=COLLECTIVES, default=COLLECTIVES)
+    parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
-    ff = os.path.abspath(args.ff)
-    rows, results = [], {}
+    results = {}
     with tempfile.TemporaryDirectory() as folder:
-        programs = {peer: compile_for(peer, Path(folder)) for peer in PEERS}
-        for ranks in args.ranks:
-            peers = [peer for peer in PEERS if has_cores(ranks) or peer != "MPICH"]
-            rounds: dict[int, list[dict[str, float]]] = {}
-            for _ in range(args.rounds):
-                for repeats, sizes in SMALL + LARGE if has_cores(ranks) else LARGE:
-                    sides = {peer: mpi(peer, programs[peer], ranks, repeats, sizes) for peer in peers}
-                    sides["ffreduce"] = ours(ff, ranks, repeats, sizes)
-                    for size in sizes:
-                        rounds.setdefault(size, []).append({side: times[size] for side, times in sides.items()})
-            for size, measured in rounds.items():
-                times = {side: common.spread([each[side] for each in measured]) for side in measured[0]}
-                ratio = common.spread([each["ffreduce"] / min(each[peer] for peer in peers) for each in measured])
-                results[f"{ranks} ranks, {size} bytes"] = {"us": times, "ratio": ratio}
-                cells = [common.text(times[side], 1) if side in times else "" for side in (*PEERS, "ffreduce")]
-                rows.append([ranks, size, *cells, common.text(ratio)])
-    common.table("all-reduce in a node, µs", ["ranks", "bytes", *PEERS, "ffreduce", "ours / the best"], rows)
+        programs = {side: compile_for(side, Path(folder), args.library.resolve()) for side in SIDES}
+        for ranks, collective in itertools.product(args.ranks, args.collectives):
+            for dtype in ["float", "bfloat16"] if collective in SUMS else ["float"]:
+                title = f"{collective} of {dtype} on {ranks} ranks"
+                results[title] = compare(programs, ranks, collective, dtype, args.rounds)
+                rows = []
+                for size, result in results[title].items():
+                    times = [f"{result['us'][side]['median']:.1f}" if side in result["us"] else "" for side in SIDES]
+                    rows.append([size, *times, common.text(result["ratio"])])
+                common.table(f"{title}, µs", ["bytes", *SIDES, "ours / the best"], rows)
     common.write(args.json, results)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

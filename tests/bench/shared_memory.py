@@ -1,0 +1,84 @@
+"""ffreduce against DeepSpeed's all-reduce through shared memory, both called from torch in the same processes.
+
+    .cache/trainers/bin/python tests/bench/shared_memory.py [--ranks 2 4] [--rounds 7] [--json FILE]
+
+The sums are in place, and the two sides take turns. A sample takes about 30 ms, and is timed by the slowest rank.
+DeepSpeed only spins while it waits, so small sizes are left out where ranks outnumber cores.
+"""
+
+import argparse
+import os
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+
+import firefly  # noqa: F401  (It registers the backend.)
+import torch
+import torch.distributed as dist
+from common import on_ranks, spread, table, text, write
+
+from reduce import SAMPLE_SECONDS, timed, turns
+
+SMALL = [4 << 10, 50_004, 64 << 10]
+LARGE = [1 << 20, 3_000_004, 16 << 20, 256 << 20, 1 << 30]
+
+Samples = dict[tuple[str, int], dict[str, list[float]]]
+
+
+def rank_main(rank: int, ranks: int, port: int, operator: ModuleType, rounds: int) -> Samples:
+    torch.set_num_threads(1)
+    os.environ.update(GLOO_SOCKET_IFNAME="lo", LOCAL_SIZE=str(ranks), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
+    store = dist.TCPStore("127.0.0.1", port, is_master=False)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=ranks, timeout=timedelta(seconds=300))
+    operator.initialize(ranks, rank)
+    sides: dict[str, Callable[[torch.Tensor], object]] = {
+        "DeepSpeed": torch.ops.deepspeed.inference_all_reduce_,
+        "ffreduce": partial(dist.all_reduce, group=dist.new_group(backend="ffreduce")),
+    }
+    samples: Samples = {}
+    for dtype in (torch.float32, torch.bfloat16):
+        for size in SMALL + LARGE if ranks <= (os.cpu_count() or 1) else LARGE:
+            tensor, counts = torch.empty(size // dtype.itemsize, dtype=dtype), {}
+            for side, all_reduce in sides.items():
+                all_reduce(tensor.fill_(rank + 1))
+                assert tensor[[0, -1]].tolist() == [ranks * (ranks + 1) / 2] * 2, f"{side} is wrong at {size} bytes"
+                seconds, _ = timed(tensor.zero_(), all_reduce, 10 if size in SMALL else 1)
+                counts[side] = max(1, round(SAMPLE_SECONDS / seconds))
+            times = samples[str(dtype).removeprefix("torch."), size] = {side: [] for side in sides}
+            for number in range(rounds):
+                for side in turns(sides, number):
+                    times[side].append(timed(tensor, sides[side], counts[side])[0] * 1e6)
+    dist.barrier()
+    dist.destroy_process_group()
+    if rank == 0:
+        # DeepSpeed never removes its buffers.
+        for buffer in Path("/dev/shm").glob(f"deepspeed_allreduce_buffer_{os.getuid()}_127.0.0.1_{port}_*"):
+            buffer.unlink()
+    return samples
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--ranks", type=int, nargs="+", default=[2, 4])
+    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--json", type=Path)
+    args = parser.parse_args()
+    from deepspeed.ops.op_builder.cpu import ShareMemCommBuilder
+
+    # DeepSpeed compiles its operator with ninja at the first use.
+    os.environ["PATH"] += os.pathsep + str(Path(__file__).resolve().parents[2] / ".venv/bin")
+    operator, figures, rows = ShareMemCommBuilder().load(verbose=False), {}, []
+    for ranks in args.ranks:
+        for (dtype, size), times in on_ranks(ranks, rank_main, operator, args.rounds).items():
+            ratio = spread([ours / theirs for theirs, ours in zip(times["DeepSpeed"], times["ffreduce"], strict=True)])
+            microseconds = {side: spread(each) for side, each in times.items()}
+            figures[f"{ranks} ranks, {size} bytes of {dtype}"] = {"us": microseconds, "ratio": ratio}
+            rows.append([ranks, dtype, size, *(text(each, 1) for each in microseconds.values()), text(ratio)])
+    table("all-reduce through torch, µs", ["ranks", "type", "bytes", "DeepSpeed", "ffreduce", "ours / theirs"], rows)
+    write(args.json, figures)
+
+
+if __name__ == "__main__":
+    main()
