@@ -1,7 +1,8 @@
 //! Copies between tensors and staging slots.
 //!
-//! The C library copies pieces of this size with `rep movsb`, which is slower than vectors on some
-//! processors, and never past the caches: it judges by the size of one call, not of the message.
+//! The C library's `rep movsb` overwrites whole cache lines without fetching them. Between cores that share no cache, that
+//! fills a slot twice as fast as vector stores do. But it never writes a piece past the caches, because it judges by the
+//! size of one call, not of the message.
 
 use super::Tier;
 use crate::traffic;
@@ -16,16 +17,16 @@ pub(crate) unsafe fn copy(tier: Tier, src: *const u8, dst: *mut u8, len: usize, 
     }
     traffic::count(len, len);
     #[cfg(target_arch = "x86_64")]
-    if len >= x86::STEP {
+    if streams && len >= x86::STEP {
         match tier {
             // SAFETY: the caller's promises are the callee's.
-            Tier::Avx512 => return unsafe { x86::avx512(src, dst, len, streams) },
+            Tier::Avx512 => return unsafe { x86::avx512(src, dst, len) },
             // SAFETY: as above.
-            Tier::Avx2 => return unsafe { x86::avx2(src, dst, len, streams) },
+            Tier::Avx2 => return unsafe { x86::avx2(src, dst, len) },
             Tier::Portable | Tier::Counting => {}
         }
     }
-    let _ = (tier, streams);
+    let _ = streams;
     // SAFETY: the caller's promise.
     unsafe { std::ptr::copy_nonoverlapping(src, dst, len) }
 }
@@ -37,12 +38,12 @@ mod x86 {
     const LINE: usize = 64;
     pub(super) const STEP: usize = 4 * LINE;
 
-    macro_rules! by_vectors {
-        ($name:ident, $features:literal, $vector:ty, $load:ident, $store:ident, $stream:ident) => {
+    macro_rules! streaming_copy {
+        ($name:ident, $features:literal, $vector:ty, $load:ident, $stream:ident) => {
             /// # Safety
             /// As [`super::copy`], with these features.
             #[target_feature(enable = $features)]
-            pub(super) unsafe fn $name(src: *const u8, dst: *mut u8, len: usize, streams: bool) {
+            pub(super) unsafe fn $name(src: *const u8, dst: *mut u8, len: usize) {
                 const WIDTH: usize = size_of::<$vector>();
                 let head = dst.align_offset(LINE).min(len);
                 // SAFETY: head <= len.
@@ -58,24 +59,21 @@ mod x86 {
                         let values: [$vector; STEP / WIDTH] =
                             std::array::from_fn(|i| $load(from.add(i * WIDTH).cast()));
                         for (i, value) in values.into_iter().enumerate() {
-                            let to = to.add(i * WIDTH).cast();
-                            if streams { $stream(to, value) } else { $store(to, value) }
+                            $stream(to.add(i * WIDTH).cast(), value);
                         }
                     }
                     at += STEP;
                 }
-                if streams {
-                    // Others may learn by an ordinary store that the copy is there.
-                    _mm_sfence();
-                }
+                // Others may learn by an ordinary store that the copy is there.
+                _mm_sfence();
                 // SAFETY: the rest of the same memory.
                 unsafe { std::ptr::copy_nonoverlapping(src.add(at), dst.add(at), len - at) };
             }
         };
     }
 
-    by_vectors!(avx512, "avx512f", __m512i, _mm512_loadu_si512, _mm512_store_si512, _mm512_stream_si512);
-    by_vectors!(avx2, "avx2", __m256i, _mm256_loadu_si256, _mm256_store_si256, _mm256_stream_si256);
+    streaming_copy!(avx512, "avx512f", __m512i, _mm512_loadu_si512, _mm512_stream_si512);
+    streaming_copy!(avx2, "avx2", __m256i, _mm256_loadu_si256, _mm256_stream_si256);
 }
 
 #[cfg(test)]

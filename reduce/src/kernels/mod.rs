@@ -146,40 +146,17 @@ pub(crate) unsafe fn reduce_stage(
     unsafe { evaluate(tier, stage, dst, srcs, factors, count) }
 }
 
-/// As [`reduce_stage`], but the result goes to both `dsts`. A sum writes them in one pass, which saves reading the first.
+/// Returns false if there is no vector code for this reduction.
 ///
 /// # Safety
-/// As [`reduce_stage`] for each destination. They do not overlap.
-pub(crate) unsafe fn reduce_stage_twice(
-    tier: Tier,
-    stage: Stage,
-    dsts: [*mut u8; 2],
-    srcs: &[*const u8],
-    factors: &[f64],
-    count: usize,
-) {
-    let (bytes, _environment) = (count * stage.to.size(), DefaultFloatEnvironment::enter());
-    // SAFETY: the caller's promises are the callees'.
-    unsafe {
-        if vector_sum(tier, stage, dsts, srcs, count) {
-            return traffic::count(srcs.len() * count * stage.from.size(), 2 * bytes);
-        }
-        reduce_stage(tier, stage, dsts[0], srcs, factors, count);
-        copy(tier, dsts[0], dsts[1], bytes, false);
-    }
-}
-
-/// Returns false if there is no vector code for this reduction. The second destination may be null.
-///
-/// # Safety
-/// As [`reduce_stage_twice`], in the default floating-point environment.
+/// As [`reduce_stage`], in the default floating-point environment.
 #[cfg_attr(not(target_arch = "x86_64"), expect(unused_variables, reason = "only x86 has vector code"))]
-unsafe fn vector_sum(tier: Tier, stage: Stage, dsts: [*mut u8; 2], srcs: &[*const u8], count: usize) -> bool {
+unsafe fn vector_sum(tier: Tier, stage: Stage, dst: *mut u8, srcs: &[*const u8], count: usize) -> bool {
     #[cfg(target_arch = "x86_64")]
     if matches!(stage.op, ReduceOp::Sum | ReduceOp::Avg | ReduceOp::AvgOf(_)) {
         let (tier, types) = (tier.min(Tier::best()), (stage.from, stage.to));
         // SAFETY: the caller's promises are the callee's; `tier` is what the machine has.
-        return unsafe { x86::sum(tier, types, dsts, srcs, stage.divide, count) };
+        return unsafe { x86::sum(tier, types, dst, srcs, stage.divide, count) };
     }
     false
 }
@@ -210,7 +187,7 @@ unsafe fn evaluate(
         _ => None,
     };
     // SAFETY: the caller's promises are the callee's.
-    if unsafe { vector_sum(tier, stage, [dst, std::ptr::null_mut()], srcs, count) } {
+    if unsafe { vector_sum(tier, stage, dst, srcs, count) } {
         return;
     }
     macro_rules! run {

@@ -422,31 +422,3 @@ fn a_thread_that_flushes_subnormals_gets_the_same_bits() {
     assert!(results.iter().all(|r| *r == wanted));
     assert_eq!(after & 0xffc0, flushing & 0xffc0, "the thread's own setting is back");
 }
-
-#[test]
-fn both_destinations_get_the_bits_of_a_single_one() {
-    const COUNT: usize = 77;
-    for tier in [Tier::Portable, Tier::Avx2, Tier::Avx512].into_iter().filter(|tier| *tier <= Tier::best()) {
-        for (dtype, op) in [
-            (DType::F32, ReduceOp::Sum),
-            (DType::BF16, ReduceOp::Avg),
-            (DType::F16, ReduceOp::Sum),
-            (DType::F32, ReduceOp::Max),
-        ] {
-            let input =
-                |rank: u32| (0..COUNT as u32).map(|i| (i + 99 * rank).wrapping_mul(0x9e37_79b9)).collect();
-            let mut inputs: [Vec<u32>; 3] = [0, 1, 2].map(input);
-            // The elements that a 16-bit type leaves over must stay as they are.
-            let (mut wanted, mut first, stage) =
-                (inputs[1].clone(), inputs[1].clone(), Stage::whole(dtype, op, 3));
-            let places = inputs.each_mut().map(|input| input.as_mut_ptr().cast::<u8>());
-            let srcs = places.map(<*mut u8>::cast_const);
-            // SAFETY: every buffer has COUNT elements of up to four bytes; the second destination is a source.
-            unsafe {
-                reduce_stage(Tier::Portable, stage, wanted.as_mut_ptr().cast(), &srcs, &[], COUNT);
-                reduce_stage_twice(tier, stage, [first.as_mut_ptr().cast(), places[1]], &srcs, &[], COUNT);
-            }
-            assert_eq!([&first, &inputs[1]], [&wanted; 2], "{tier:?}, {dtype}");
-        }
-    }
-}

@@ -13,15 +13,14 @@ use std::arch::x86_64::*;
 /// More inputs than this do not fit the registers; the portable loops take over.
 const MOST: usize = 8;
 
-/// Returns false when there is no vector path for these types, this tier or number of inputs. The result also
-/// goes to `second`, unless that is null.
+/// Returns false when there is no vector path for these types, this tier or number of inputs.
 ///
 /// # Safety
-/// As [`super::reduce_stage_twice`] for `(from, to)`; the machine has `tier`.
+/// As [`super::reduce_stage`] for `(from, to)`; the machine has `tier`.
 pub(super) unsafe fn sum(
     tier: Tier,
     types: (DType, DType),
-    [dst, second]: [*mut u8; 2],
+    dst: *mut u8,
     srcs: &[*const u8],
     divide: Option<u32>,
     count: usize,
@@ -34,8 +33,8 @@ pub(super) unsafe fn sum(
             // SAFETY: the caller's promises are the callees'; the machine has the tier's features.
             unsafe {
                 match (tier, types) {
-                    $((Tier::Avx512, (DType::$from, DType::$to)) => avx512::<$t, $o>([dst.cast(), second.cast()], srcs, divide, count),
-                    (Tier::Avx2, (DType::$from, DType::$to)) => avx2::<$t, $o>([dst.cast(), second.cast()], srcs, divide, count),)*
+                    $((Tier::Avx512, (DType::$from, DType::$to)) => avx512::<$t, $o>(dst.cast(), srcs, divide, count),
+                    (Tier::Avx2, (DType::$from, DType::$to)) => avx2::<$t, $o>(dst.cast(), srcs, divide, count),)*
                     _ => return false,
                 }
             }
@@ -287,9 +286,9 @@ macro_rules! by_count {
 
 /// # Safety
 /// As [`sum`], with AVX-512.
-unsafe fn avx512<T: Wide, O: Wide>(dsts: [*mut O; 2], srcs: &[*const u8], divide: Option<u32>, count: usize) {
+unsafe fn avx512<T: Wide, O: Wide>(dst: *mut O, srcs: &[*const u8], divide: Option<u32>, count: usize) {
     // SAFETY: the caller's promises are the callee's; the count selects the array's length.
-    unsafe { by_count!(avx512_n::<T, O>(dsts, srcs, divide, count); srcs) }
+    unsafe { by_count!(avx512_n::<T, O>(dst, srcs, divide, count); srcs) }
 }
 
 #[inline]
@@ -302,7 +301,7 @@ fn add_both(a: [__m512; 2], b: [__m512; 2]) -> [__m512; 2] {
 /// As [`sum`], with AVX-512 and N sources.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl")]
 unsafe fn avx512_n<T: Wide, O: Wide, const N: usize>(
-    [dst, second]: [*mut O; 2],
+    dst: *mut O,
     srcs: &[*const u8],
     divide: Option<u32>,
     count: usize,
@@ -335,10 +334,6 @@ unsafe fn avx512_n<T: Wide, O: Wide, const N: usize>(
         }
         // SAFETY: as above; dst is aligned if it streams.
         unsafe { O::store512(dst.add(at), results, in_order, streams) };
-        if !second.is_null() {
-            // SAFETY: it is as long as dst.
-            unsafe { O::store512(second.add(at), results, in_order, false) };
-        }
         at += STEP;
     }
     if streams {
@@ -346,14 +341,14 @@ unsafe fn avx512_n<T: Wide, O: Wide, const N: usize>(
         _mm_sfence();
     }
     // SAFETY: the rest of the same memory.
-    unsafe { rest::<T, O>([dst, second], srcs, divide, at, count) };
+    unsafe { rest::<T, O>(dst, srcs, divide, at, count) };
 }
 
 /// # Safety
 /// As [`sum`], with AVX2 and F16C.
-unsafe fn avx2<T: Wide, O: Wide>(dsts: [*mut O; 2], srcs: &[*const u8], divide: Option<u32>, count: usize) {
+unsafe fn avx2<T: Wide, O: Wide>(dst: *mut O, srcs: &[*const u8], divide: Option<u32>, count: usize) {
     // SAFETY: the caller's promises are the callee's; the count selects the array's length.
-    unsafe { by_count!(avx2_n::<T, O>(dsts, srcs, divide, count); srcs) }
+    unsafe { by_count!(avx2_n::<T, O>(dst, srcs, divide, count); srcs) }
 }
 
 #[inline]
@@ -366,7 +361,7 @@ fn add_both_halves(a: [__m256; 2], b: [__m256; 2]) -> [__m256; 2] {
 /// As [`sum`], with AVX2, F16C and N sources.
 #[target_feature(enable = "avx2,f16c")]
 unsafe fn avx2_n<T: Wide, O: Wide, const N: usize>(
-    [dst, second]: [*mut O; 2],
+    dst: *mut O,
     srcs: &[*const u8],
     divide: Option<u32>,
     count: usize,
@@ -396,10 +391,6 @@ unsafe fn avx2_n<T: Wide, O: Wide, const N: usize>(
         }
         // SAFETY: as above; dst is aligned if it streams.
         unsafe { O::store256(dst.add(at), results, in_order, streams) };
-        if !second.is_null() {
-            // SAFETY: it is as long as dst.
-            unsafe { O::store256(second.add(at), results, in_order, false) };
-        }
         at += STEP;
     }
     if streams {
@@ -407,7 +398,7 @@ unsafe fn avx2_n<T: Wide, O: Wide, const N: usize>(
         _mm_sfence();
     }
     // SAFETY: the rest of the same memory.
-    unsafe { rest::<T, O>([dst, second], srcs, divide, at, count) };
+    unsafe { rest::<T, O>(dst, srcs, divide, at, count) };
 }
 
 /// The elements from `at` on, fewer than a vector.
@@ -415,7 +406,7 @@ unsafe fn avx2_n<T: Wide, O: Wide, const N: usize>(
 /// # Safety
 /// As [`sum`]; at <= count.
 unsafe fn rest<T: Wide, O: Wide>(
-    [dst, second]: [*mut O; 2],
+    dst: *mut O,
     srcs: &[*const u8],
     divide: Option<u32>,
     at: usize,
@@ -431,8 +422,4 @@ unsafe fn rest<T: Wide, O: Wide>(
     });
     // SAFETY: as above; the slice holds as many sources as there are.
     unsafe { tree::run::<T, O>(ReduceOp::Sum, dst.add(at), &left[..srcs.len()], None, divide, count - at) };
-    if !second.is_null() {
-        // SAFETY: it is as long as dst, and apart from it.
-        unsafe { std::ptr::copy_nonoverlapping(dst.add(at), second.add(at), count - at) };
-    }
 }

@@ -12,8 +12,8 @@
 //!
 //! A slot is written again only when every rank has consumed its previous step.
 //!
-//! Cost per rank for an all-reduce of S bytes over N ranks: (N-1)/N S copied in, S read and 2 S/N
-//! written by a sum in place (inputs of others from cache), (N-1)/N S copied out.
+//! Cost per rank for an all-reduce of S bytes over N ranks: (N-1)/N S copied in, S read and S/N
+//! written by the sum (inputs of others from cache), S/N copied to the slot, (N-1)/N S copied out.
 
 use super::device::Node;
 use super::ring::Doorbell;
@@ -548,23 +548,24 @@ impl ArenaOp {
                 let stage = self.tree_stage(ranks);
                 let wanted = self.mode == (Mode::AllReduce { whole: false })
                     || self.mode == (Mode::Reduce { root: arena.rank });
+                let result_size = stage.to.size();
                 // wrapping_add: it is null if the result is not wanted.
-                let dst = self.outputs[0].wrapping_add((range.start + share.start) * stage.to.size());
-                // In place, the sum has just loaded the lines that it overwrites.
-                if wanted && stage.from == stage.to && dst.cast_const() == srcs[arena.rank] {
-                    // SAFETY: as above; the last readers of this rank's output slot are done.
-                    unsafe {
-                        kernels::reduce_stage_twice(tier, stage, [slot, dst], &srcs, &factors, share.len)
-                    };
-                } else {
-                    // SAFETY: as above.
-                    unsafe { kernels::reduce_stage(tier, stage, slot, &srcs, &factors, share.len) };
-                    if wanted {
-                        // SAFETY: both hold share.len elements of the type that comes out.
-                        unsafe {
-                            kernels::copy(tier, slot, dst, share.len * stage.to.size(), self.streams(arena))
-                        };
-                    }
+                let own = self.outputs[0].wrapping_add((range.start + share.start) * result_size);
+                // SAFETY: as above; the last readers of this rank's output slot are done.
+                unsafe {
+                    kernels::reduce_stage(
+                        tier,
+                        stage,
+                        if wanted { own } else { slot },
+                        &srcs,
+                        &factors,
+                        share.len,
+                    )
+                };
+                if self.mode == (Mode::AllReduce { whole: false }) {
+                    // The sum's own stores would first fetch each line of the slot from its readers' caches.
+                    // SAFETY: both hold share.len elements of the type that comes out.
+                    unsafe { kernels::copy(tier, own, slot, share.len * result_size, false) };
                 }
                 arena.count(0, (ranks - 1) * share.len * size, ranks * share.len * size);
             }

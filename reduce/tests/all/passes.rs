@@ -3,7 +3,6 @@
 
 use crate::common::{FileStore, Rank, world};
 use crate::devices::{DelayedDevice, start_on};
-use firefly_reduce::kernels::Tier;
 use firefly_reduce::{DType, Operation, RawBuf, ReduceOp, Stats, Store};
 use std::time::Duration;
 
@@ -32,16 +31,16 @@ fn passes(rank: &Rank, before: &Stats, after: &Stats, nodes: &str) -> (f64, f64)
     sums
 }
 
-/// Per byte, the node reads and writes 3 to share the inputs, reads 4 to add them, writes the sum to a slot and to its
-/// owner's tensor, and reads and writes 3 to distribute it. Without vector code the owner copies the sum, which reads 1 more.
+/// Per byte, the node reads and writes 3 to share the inputs, reads 4 and writes 1 to add them, reads and writes 1 to share
+/// the sum, and reads and writes 3 to distribute it.
 #[test]
-fn an_all_reduce_on_one_node_of_four_passes_over_memory_18_times() {
-    world("an_all_reduce_on_one_node_of_four_passes_over_memory_18_times", "aaaa", |rank| {
+fn an_all_reduce_on_one_node_of_four_passes_over_memory_19_times() {
+    world("an_all_reduce_on_one_node_of_four_passes_over_memory_19_times", "aaaa", |rank| {
         let (group, mut data) = (rank.group("g"), vec![1.0f32; COUNT]);
         let before = group.stats();
         group.allreduce_f32(&mut data, ReduceOp::Sum).unwrap();
         let (memory, _) = passes(rank, &before, &group.stats(), "aaaa");
-        assert_eq!(memory, if Tier::best() > Tier::Portable { 18.0 } else { 19.0 });
+        assert_eq!(memory, 19.0);
         group.barrier().unwrap();
     });
 }
