@@ -282,7 +282,7 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
         crowded = cores::are_few(&segments.iter().map(|s| s.cores()).collect::<Vec<_>>());
         // Payloads that are to be checked take the links, which check them.
         if !options.checksums {
-            arena = Some(Arena::new(my_local, local.clone(), segments, bells, crowded));
+            arena = Some(Arena::new(my_local, local.clone(), segments, bells));
         }
         segment = Some(mine);
     }

@@ -12,6 +12,8 @@ use std::arch::x86_64::*;
 
 /// More inputs than this do not fit the registers; the portable loops take over.
 const MOST: usize = 8;
+/// How far ahead 16-bit inputs are fetched.
+const PREFETCH_BYTES: usize = 1024;
 
 /// Returns false when there is no vector path for these types, this tier or number of inputs.
 ///
@@ -320,6 +322,10 @@ unsafe fn avx512_n<T: Wide, O: Wide, const N: usize>(
     while at < whole {
         let mut values = [[_mm512_setzero_ps(); 2]; N];
         for (value, source) in values.iter_mut().zip(sources) {
+            if size_of::<T>() == 2 {
+                // These take more instructions per line, so the processor looks fewer lines ahead by itself.
+                _mm_prefetch::<_MM_HINT_T0>(source.wrapping_add(at).wrapping_byte_add(PREFETCH_BYTES).cast());
+            }
             // SAFETY: at + STEP <= count, the length of every source and of dst.
             *value = unsafe { T::load512(source.add(at), in_order) };
         }

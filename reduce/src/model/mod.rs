@@ -225,8 +225,8 @@ fn simulate(
             let wire = Wire::new(rank, 0, (0..size).map(link).collect(), began);
             let address = IpAddr::from([0, 0, 0, 0]);
             let names = Arc::new(Names { group: "model".into(), rank, size: size as u32, address });
-            let arena = (local.len() > 1)
-                .then(|| Arena::new(place, local.clone(), segments.clone(), Vec::new(), false));
+            let arena =
+                (local.len() > 1).then(|| Arena::new(place, local.clone(), segments.clone(), Vec::new()));
             let segment = Some(segments[place].clone());
             let mut engine = Engine::new(names, wire, arena, segment, Vec::new(), Vec::new(), None, began);
             engine.tier = Tier::Counting;

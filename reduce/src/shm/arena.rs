@@ -42,8 +42,6 @@ pub(crate) struct Arena {
     /// Indexed by place.
     segments: Vec<Arc<Segment>>,
     bells: Vec<Arc<Doorbell>>,
-    /// The node has fewer cores than ranks.
-    crowded: bool,
     /// Steps of all operations that this rank has begun.
     begun: u64,
     /// Digest of these operations.
@@ -153,13 +151,12 @@ struct Range {
 
 impl Arena {
     /// `names` are the ranks of this node, `rank` this one's place among them; `segments[i]` is that of
-    /// the rank at place i, `bells` are the other ranks'. `crowded`: there are fewer cores than ranks.
+    /// the rank at place i, `bells` are the other ranks'.
     pub(crate) fn new(
         rank: usize,
         names: Vec<u32>,
         segments: Vec<Arc<Segment>>,
         bells: Vec<Arc<Doorbell>>,
-        crowded: bool,
     ) -> Self {
         let consumed = vec![Cell::new(0); names.len()];
         Self {
@@ -167,7 +164,6 @@ impl Arena {
             names,
             segments,
             bells,
-            crowded,
             begun: 0,
             history: 0,
             quiet: Cell::new(false),
@@ -596,7 +592,7 @@ impl ArenaOp {
                     let dst = user(dst, range.start).cast_mut();
                     if src != dst.cast_const() {
                         // SAFETY: both hold range.len elements; an own block in place is skipped.
-                        unsafe { kernels::copy(tier, src, dst, range.len * size, self.streams(arena)) };
+                        unsafe { kernels::copy(tier, src, dst, range.len * size, self.streams()) };
                     }
                     if !own_input {
                         arena.count(0, range.len * size, 0);
@@ -613,10 +609,9 @@ impl ArenaOp {
         Ok(())
     }
 
-    /// Whether results go past the caches. A core that serves several ranks has long lost the lines that
-    /// its ranks have read their inputs from, and would have to read them again to write them.
-    fn streams(&self, arena: &Arena) -> bool {
-        arena.crowded && self.count * self.dtype.size() >= kernels::STREAM_BYTES
+    /// Whether results go past the caches.
+    fn streams(&self) -> bool {
+        self.count * self.dtype.size() >= kernels::STREAM_BYTES
     }
 
     fn collect(&mut self, arena: &Arena, tier: Tier) {
@@ -634,7 +629,7 @@ impl ArenaOp {
             unsafe {
                 let dst = self.outputs[0].add((range.start + share.start) * size);
                 let src = arena.segments[r].slot_output(step).cast_const();
-                kernels::copy(tier, src, dst, share.len * size, self.streams(arena));
+                kernels::copy(tier, src, dst, share.len * size, self.streams());
             }
             arena.count(0, share.len * size, 0);
         }

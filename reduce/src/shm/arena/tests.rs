@@ -15,7 +15,7 @@ fn pair() -> Pair {
     let arenas = [0, 1].map(|rank: usize| {
         let other = 1 - rank;
         let bell = Doorbell::new(segments[other].clone(), bells[other].try_clone().unwrap());
-        Arena::new(rank, vec![0, 1], segments.to_vec(), vec![Arc::new(bell)], false)
+        Arena::new(rank, vec![0, 1], segments.to_vec(), vec![Arc::new(bell)])
     });
     Pair { arenas, bells }
 }
