@@ -5,7 +5,7 @@
 
 `deploy/setup.sh mpi-peers` installs them. Every side is mpi.c, without Python or torch, and ffreduce is called through
 its C interface. Sums are also timed in bf16, which only oneCCL has. Small messages are left out where ranks outnumber
-cores, because all sides would then measure the kernel's scheduler. So is MPICH, which never yields its core.
+cores, because all sides would then measure the kernel's scheduler. So are MPICH and oneCCL, which spin.
 """
 
 import argparse
@@ -82,7 +82,7 @@ def microseconds(side: str, program: Path, ranks: int, arguments: list[str]) -> 
 
 def compare(programs: dict[str, Path], ranks: int, collective: str, dtype: str, rounds: int) -> dict[int, dict]:
     """By size: each side's times, and ours relative to the best peer of the same round."""
-    peers = [side for side in SIDES if side != "ffreduce" and (has_cores(ranks) or side != "MPICH")]
+    peers = [side for side in SIDES if side != "ffreduce"] if has_cores(ranks) else ["Open MPI", "Intel MPI"]
     peers = peers if dtype == "float" else ["oneCCL"]
     cases = (SMALL if has_cores(ranks) else []) + LARGE + (HUGE if collective == "all_reduce" else [])
     arguments = [collective, dtype, *(str(number) for case in cases for number in case)]
@@ -109,7 +109,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         programs = {side: compile_for(side, Path(folder), args.library.resolve()) for side in SIDES}
         for ranks, collective in itertools.product(args.ranks, args.collectives):
-            for dtype in ["float", "bfloat16"] if collective in SUMS else ["float"]:
+            for dtype in ["float", "bfloat16"] if collective in SUMS and has_cores(ranks) else ["float"]:
                 title = f"{collective} of {dtype} on {ranks} ranks"
                 results[title] = compare(programs, ranks, collective, dtype, args.rounds)
                 rows = []

@@ -2,7 +2,8 @@
 
     .cache/trainers/bin/python tests/bench/shared_memory.py [--ranks 2 4] [--rounds 7] [--json FILE]
 
-The sums are in place, and the two sides take turns. A sample takes about 30 ms, and is timed by the slowest rank.
+DeepSpeed's operator bypasses torch.distributed, so ffreduce is timed both through that and through its backend object.
+The sums are in place, and the sides take turns. A sample takes about 30 ms, and is timed by the slowest rank.
 DeepSpeed only spins while it waits, so small sizes are left out where ranks outnumber cores.
 """
 
@@ -13,6 +14,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 import firefly  # noqa: F401  (It registers the backend.)
 import torch
@@ -33,9 +35,19 @@ def rank_main(rank: int, ranks: int, port: int, operator: ModuleType, rounds: in
     store = dist.TCPStore("127.0.0.1", port, is_master=False)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=ranks, timeout=timedelta(seconds=300))
     operator.initialize(ranks, rank)
+    group, options = dist.new_group(backend="ffreduce"), dist.AllreduceOptions()
+    assert isinstance(group, dist.ProcessGroup)
+    backend: Any = group._get_backend(torch.device("cpu"))
+    options.asyncOp = False
+
+    def directly(tensor: torch.Tensor) -> None:
+        if work := backend.allreduce([tensor], options):
+            work.wait()
+
     sides: dict[str, Callable[[torch.Tensor], object]] = {
         "DeepSpeed": torch.ops.deepspeed.inference_all_reduce_,
-        "ffreduce": partial(dist.all_reduce, group=dist.new_group(backend="ffreduce")),
+        "torch.distributed": partial(dist.all_reduce, group=group),
+        "backend": directly,
     }
     samples: Samples = {}
     for dtype in (torch.float32, torch.bfloat16):
@@ -72,11 +84,12 @@ def main() -> None:
     operator, figures, rows = ShareMemCommBuilder().load(verbose=False), {}, []
     for ranks in args.ranks:
         for (dtype, size), times in on_ranks(ranks, rank_main, operator, args.rounds).items():
-            ratio = spread([ours / theirs for theirs, ours in zip(times["DeepSpeed"], times["ffreduce"], strict=True)])
-            microseconds = {side: spread(each) for side, each in times.items()}
-            figures[f"{ranks} ranks, {size} bytes of {dtype}"] = {"us": microseconds, "ratio": ratio}
-            rows.append([ranks, dtype, size, *(text(each, 1) for each in microseconds.values()), text(ratio)])
-    table("all-reduce through torch, µs", ["ranks", "type", "bytes", "DeepSpeed", "ffreduce", "ours / theirs"], rows)
+            theirs = times.pop("DeepSpeed")
+            ratios = {side: spread([a / b for a, b in zip(ours, theirs, strict=True)]) for side, ours in times.items()}
+            figures[f"{ranks} ranks, {size} bytes of {dtype}"] = {"deepspeed_us": spread(theirs), "ratios": ratios}
+            rows.append([ranks, dtype, size, text(spread(theirs), 1), *map(text, ratios.values())])
+    head = ["ranks", "type", "bytes", "DeepSpeed, µs", "torch.distributed", "backend"]
+    table("all-reduce through torch: ffreduce's time relative to DeepSpeed's", head, rows)
     write(args.json, figures)
 
 
