@@ -142,7 +142,11 @@ fn option_words(parser: &mut clap::Command, key: &str, value: &Value) -> Result<
     let Some(option) = parser.get_arguments().find(|option| option.get_long() == Some(key)) else {
         let mut known =
             ["command", "roles"].into_iter().chain(parser.get_arguments().filter_map(clap::Arg::get_long));
-        if let Some(near) = known.find(|known| strsim::normalized_damerau_levenshtein(key, known) >= 0.75) {
+        // The first letter must agree, because `cpus` is no misspelling of `gpus`.
+        let is_near = |known: &&str| {
+            key.get(..1) == known.get(..1) && strsim::normalized_damerau_levenshtein(key, known) >= 0.75
+        };
+        if let Some(near) = known.find(is_near) {
             bail!("unknown key `{key}`: use `{near}`");
         }
         bail!("unknown key `{key}`: use the long name of an option of `ff job submit`");
@@ -351,6 +355,7 @@ mod tests {
             ),
             (format!("main = 'trainer'\n{roles}gpu = 1"), "`rollout`: unknown key `gpu`: use `gpus`"),
             (format!("main = 'trainer'\n{roles}memroy = '1G'"), "unknown key `memroy`: use `memory`"),
+            (format!("main = 'trainer'\n{roles}cpus = 4"), "unknown key `cpus`: use the long name"),
             (
                 format!("main = 'trainer'\n{roles}[roles.reward]\ncommand = 'echo hi'"),
                 "must be a list of strings, such as",
