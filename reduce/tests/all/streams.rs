@@ -283,11 +283,14 @@ fn a_rank_that_dies_releases_the_streams_after_the_error_is_recorded() {
 
 /// Runs `body` on one thread for each rank of a group.
 fn on_threads<T: Send>(nodes: &str, body: impl Fn(Member, Gpu) -> T + Sync) -> Vec<T> {
-    let store = MemoryStore::default();
+    let (store, ready) = (MemoryStore::default(), Barrier::new(nodes.len()));
     let run = |rank: usize| {
         let (mut config, gpu) = (Config::new(rank as u32, nodes.len() as u32), Gpu::new(1024));
         config.node_key = Some(nodes[rank..=rank].into());
-        body(Member::new(Communicator::create(&config, &store).unwrap(), &gpu), gpu)
+        let member = Member::new(Communicator::create(&config, &store).unwrap(), &gpu);
+        // Otherwise a body could break the group before a slower rank has created its streams.
+        ready.wait();
+        body(member, gpu)
     };
     std::thread::scope(|scope| {
         let ranks: Vec<_> = (0..nodes.len()).map(|rank| scope.spawn(move || run(rank))).collect();
