@@ -345,10 +345,11 @@ for part in "$@"; do
             # oneccl-cpu needs libccl.so.2 from oneccl, and then replaces that package's library for GPUs.
             for packages in openmpi mpich "impi-rt impi-devel oneccl oneccl-cpu oneccl-cpu-devel"; do
                 peer=.cache/mpi/${packages%%[ -]*}
-                [ ! -e "$peer/include/mpi.h" ] || continue
-                python3 -m venv "$peer"
-                for package in $packages; do echo "$package==$(tool_version "$package")"; done |
-                    xargs -n 1 "$peer/bin/pip" install --quiet --disable-pip-version-check --no-deps
+                pinned=$(for package in $packages; do echo "$package==$(tool_version "$package")"; done)
+                ! cmp -s - "$peer/installed" <<<"$pinned" || continue
+                python3 -m venv --clear "$peer"
+                xargs -n 1 "$peer/bin/pip" install --quiet --disable-pip-version-check --no-deps <<<"$pinned"
+                echo "$pinned" >"$peer/installed"
             done
             ;;
         mpi)
