@@ -38,10 +38,8 @@ SIDES = {
 }
 
 
-def output(command: list[str]) -> str:
-    with socket.create_server(("127.0.0.1", 0)) as unused:
-        meeting = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(unused.getsockname()[1])}
-    done = subprocess.run(command, capture_output=True, text=True, env=os.environ | meeting)
+def output(command: list[str], **variables: str) -> str:
+    done = subprocess.run(command, capture_output=True, text=True, env=os.environ | variables)
     if done.returncode != 0:
         raise SystemExit(f"{' '.join(command)} ended with {done.returncode}:\n{done.stderr}")
     return done.stdout
@@ -75,8 +73,11 @@ def microseconds(side: str, program: Path, ranks: int, arguments: list[str]) -> 
     # A waiting rank must yield if another one needs its core.
     if SIDES[side][0] == "impi" and not has_cores(ranks):
         launcher[1:1] = ["-genv", "I_MPI_THREAD_YIELD", "2"]
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        port = str(unused.getsockname()[1])
+    printed = output([*launcher, str(program), *arguments], MASTER_ADDR="127.0.0.1", MASTER_PORT=port)
     # oneCCL logs to standard output too.
-    lines = re.findall(r"^(\d+) ([\d.]+)$", output([*launcher, str(program), *arguments]), re.MULTILINE)
+    lines = re.findall(r"^(\d+) ([\d.]+)$", printed, re.MULTILINE)
     return {int(size): float(time) for size, time in lines}
 
 
