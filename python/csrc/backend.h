@@ -734,6 +734,7 @@ class FireflyBackend : public c10d::Backend {
     }
     for (const Tensors* tensors : {&work.keep_, &work.results_})
       for (const Tensor& tensor : *tensors) work.storages_.push_back(tensor.storage());
+    work.onlyReads_ = calls[0].out.empty() || (work.kind_ == FFR_BROADCAST && !calls[0].in.empty());
     shared_->counters.started(work.kind_, bytes);
   }
 

@@ -1,27 +1,31 @@
 // The process-wide record of a failed collective.
 //
-// A failed collective leaves its output tensors partly written. firefly.checkpoint refuses to save while a failure is
-// recorded. A failure on device tensors also breaks the process's other groups and makes shutdown raise, because kernels
-// that were enqueued earlier or on other streams may have used the tensors.
+// A failed collective leaves its output tensors partly written. Their storages are locked, so that torch raises at any
+// access, and firefly.checkpoint refuses to save at all. A failure on device tensors also breaks the process's other groups
+// and makes shutdown raise, because kernels that were enqueued earlier or on other streams may have used the tensors.
 #pragma once
 
+#include <c10/core/Storage.h>
 #include <unistd.h>
 
 #include <atomic>
 #include <cstdio>
 #include <mutex>
 #include <optional>
+#include <span>
 #include <string>
 #include <utility>
+#include <vector>
 
 namespace firefly {
 
 class Failure {
  public:
-  static void record(const std::string& cause, bool breaksGroups) {
+  static void record(const std::string& cause, bool breaksGroups, std::span<const c10::Storage> outputs = {}) {
     State& all = state();
     std::lock_guard<std::mutex> lock(all.mutex);
     if (!all.cause) all.cause = cause;
+    for (const c10::Storage& storage : outputs) setLocked(all.outputs.emplace_back(storage.getWeakStorageImpl()), true);
     if (!breaksGroups) return;
     if (!all.lastBrokenGroup) all.raiseAtShutdown = true;
     all.lastBrokenGroup = all.groups.load();
@@ -44,9 +48,16 @@ class Failure {
   static void clear() {
     State& all = state();
     std::lock_guard<std::mutex> lock(all.mutex);
+    for (const WeakStorage& output : std::exchange(all.outputs, {})) setLocked(output, false);
     all.cause.reset();
     all.lastBrokenGroup = 0;
     all.raiseAtShutdown = false;
+  }
+
+  // A checkpoint is loaded into the outputs while they are unlocked.
+  static void setOutputsLocked(bool locked) {
+    std::lock_guard<std::mutex> lock(state().mutex);
+    for (const WeakStorage& output : state().outputs) setLocked(output, locked);
   }
 
   // The number of a new group. Groups that are formed after a failure work, so that survivors can recover.
@@ -65,9 +76,23 @@ class Failure {
   }
 
  private:
+  using WeakStorage = c10::weak_intrusive_ptr<c10::StorageImpl>;
+
+  // A weak pointer keeps the object, though not its data. Making it a strong one could wait for the GIL.
+  static void setLocked(const WeakStorage& output, bool locked) {
+    c10::StorageImpl* const storage = output._unsafe_get_target();
+    if (!locked) return storage->clear_data_ptr_access_error_msg_();
+    if (storage->throw_on_immutable_data_ptr()) return;
+    // Despite its name, this keeps the data.
+    storage->release_data_and_set_meta_custom_data_ptr_error_msg_(
+        "cannot use this tensor: a collective failed to write it, so its values are invalid. Restart from a "
+        "checkpoint, or call firefly.clear_failure() and then restore or recompute the tensor. Cause: " + *state().cause);
+  }
+
   struct State {
     std::mutex mutex;
     std::optional<std::string> cause;
+    std::vector<WeakStorage> outputs;
     std::atomic<uint64_t> groups{0}, lastBrokenGroup{0};
     bool raiseAtShutdown = false;
   };

@@ -48,6 +48,7 @@ PYBIND11_MODULE(_C, m) {
   m.def("shutdown_all", &firefly::Live::shutdown, py::call_guard<py::gil_scoped_release>(), "Shuts every group down.");
   m.def("failure", &firefly::Failure::cause, "The error of this process's first failed collective, or None.");
   m.def("clear_failure", &firefly::Failure::clear, "Forgets the failed collective.");
+  m.def("set_outputs_locked", &firefly::Failure::setOutputsLocked, "Locks or unlocks the failed collectives' outputs.");
   py::class_<FireflyBackend, c10::intrusive_ptr<FireflyBackend>, c10d::Backend>(m, "FireflyBackend")
       .def(py::init<const c10::intrusive_ptr<c10d::Store>&, int, int, milliseconds, std::string, const std::string&,
                     bool>(),

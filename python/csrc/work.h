@@ -135,6 +135,11 @@ class BaseWork : public c10d::Work {
                  " ms); the operation is still running"));
   }
 
+  // The memory that a failure leaves invalid.
+  virtual std::span<const c10::Storage> written() const {
+    return {};
+  }
+
   std::shared_ptr<Shared> shared_;
   Tensors results_;
   milliseconds timeout_{0};
@@ -145,7 +150,7 @@ class BaseWork : public c10d::Work {
   void recordFailure() const {
     if (results_.empty() || is<c10::ValueError>(error_) || is<c10::NotImplementedError>(error_)) return;
     if (shared_->closing && (opType_ == c10d::OpType::RECV || opType_ == c10d::OpType::RECVANYSOURCE)) return;
-    Failure::record(firstLineOf(error_), !devices_.empty() && !shared_->aborted);
+    Failure::record(firstLineOf(error_), !devices_.empty() && !shared_->aborted, written());
   }
 
   void settle(Future& future) {
@@ -245,7 +250,12 @@ class PartedWork : public BaseWork {
   // Runs once after all parts have succeeded, before any waiter wakes up.
   virtual void succeeding() {}
 
+  std::span<const c10::Storage> written() const override {
+    return std::span(storages_.begin(), storages_.size()).last(onlyReads_ ? 0 : results_.size());
+  }
+
   const int kind_;
+  bool onlyReads_ = false; // as the root of a broadcast does, although torch gets its tensor as a result
   std::vector<uint64_t> extensions_;
   Tensors keep_;
   // Of keep_ and the results. A tensor alone does not keep its memory, because `tensor.data = ...` replaces its storage.

@@ -1,13 +1,15 @@
 """The process-wide record of a failed collective, which the native backend and libffnccl.so keep."""
 
+import contextlib
 import ctypes
 import sys
+from collections.abc import Iterator
 from types import ModuleType
 from typing import cast
 
 from ._groups import nccl_backends
 
-__all__ = ["clear_failure", "failure"]
+__all__ = ["clear_failure", "failure", "outputs_unlocked"]
 
 
 def _native() -> ModuleType | None:
@@ -38,12 +40,23 @@ def failure() -> str | None:
     return None
 
 
-def clear_failure() -> None:
-    """Declares that this process no longer uses the outputs of a failed collective.
+@contextlib.contextmanager
+def outputs_unlocked() -> Iterator[None]:
+    """Allows writes to the outputs of failed collectives. They are locked again unless the failure was cleared."""
+    if native := _native():
+        native.set_outputs_locked(False)
+    try:
+        yield
+    finally:
+        if native:
+            native.set_outputs_locked(True)
 
-    A failed collective leaves its output tensors invalid, so checkpoints refuse to save after one. Call this after
-    restoring or recomputing those tensors. `Checkpoints.load` calls it when it has loaded a checkpoint. Groups that
-    have already raised an error stay broken.
+
+def clear_failure() -> None:
+    """Declares that this process will restore, recompute or discard the outputs of a failed collective.
+
+    Until then, any use of those tensors raises an error, and checkpoints refuse to save. `Checkpoints.load` calls this
+    when it has loaded a checkpoint. Groups that have already raised an error stay broken.
     """
     if native := _native():
         native.clear_failure()

@@ -23,7 +23,7 @@ import torch
 import torch.distributed as dist
 
 from firefly import _trace
-from firefly._failure import clear_failure
+from firefly._failure import clear_failure, outputs_unlocked
 from firefly._paths import local_path
 from firefly.checkpoint_jobs import CheckpointJobs
 
@@ -173,7 +173,7 @@ class Checkpoints:
 
         A failed load changes nothing. `partial` skips saved tensors that the state lacks.
         """
-        with _track.during("load"):
+        with _track.during("load"), outputs_unlocked():
             return self._load_latest(state, step, partial)
 
     def _load_latest(self, state: MutableMapping[str, Any], step: int | None, partial: bool) -> int | None:

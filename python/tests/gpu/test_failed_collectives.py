@@ -1,10 +1,12 @@
-"""The result of a failed collective can be neither saved nor sent on."""
+"""The result of a failed collective can be neither used, saved nor sent on."""
 
 import os
+import pickle
 from datetime import timedelta
 
 import firefly
 import pytest
+import safetensors.torch
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
@@ -46,6 +48,54 @@ def test_no_rank_saves_until_a_checkpoint_is_loaded(device, tmp_path, monkeypatc
         for kind, message in errors:
             assert kind == "CheckpointError" and "a collective failed" in message and "missing ranks: 1" in message
     assert sorted(name.split(".")[0] for name in os.listdir(tmp_path / "run") if "step" in name) == ["step-1", "step-3"]
+
+
+@pytest.mark.parametrize("device", ["cuda", "cpu"])
+def test_an_output_is_unusable_until_the_failure_is_cleared(device, tmp_path):
+    def body(rank):
+        whole, other = torch.ones(1000, device=device), torch.ones(10, device=device)
+        alone, _ = dist.new_subgroups(1, backend="gloo")
+        fail_on_rank_0(rank, whole[:500])
+        if rank == 1:
+            return
+        for use in (
+            lambda: whole + 1,
+            lambda: whole.cpu().numpy(),
+            lambda: torch.save({"weight": whole}, tmp_path / "invalid.pt"),
+            lambda: safetensors.torch.save({"weight": whole}),
+            lambda: pickle.dumps(whole),
+        ):
+            with pytest.raises(RuntimeError, match="(?s)failed to write it.*missing ranks: 1"):
+                use()
+        # An emergency save of what the collective did not write still works.
+        torch.save(other, tmp_path / "valid.pt")
+        assert torch.load(tmp_path / "valid.pt", map_location="cpu").tolist() == [1.0] * 10
+        assert Checkpoints(tmp_path / "empty", group=alone).load({"weight": whole}) is None
+        with pytest.raises(RuntimeError, match="failed to write it"):
+            whole.sum()
+        firefly.clear_failure()
+        assert whole[500:].sum().item() == 500
+
+    on_gpus(2, body)
+
+
+def test_tensors_that_a_failed_collective_only_read_stay_usable():
+    def body(rank):
+        group, signal = dist.new_group(), dist.new_group(backend="gloo")
+        weights, lost = torch.ones(10_000_000), torch.ones(10)
+        if rank == 0:
+            group.set_timeout(timedelta(seconds=0.2))
+            for call in (
+                lambda: dist.broadcast(weights, 0, group=group),
+                lambda: dist.reduce(weights, 1, group=group),
+                lambda: dist.all_gather_into_tensor(lost, weights[:5], group=group),
+            ):
+                assert error_of(call)[0] == "DistBackendError"
+            assert "failed to write it" in error_of(lost.sum)[1]
+        dist.barrier(signal)
+        return weights.sum().item()
+
+    assert on_gpus(2, body) == [1e7] * 2
 
 
 def test_other_groups_and_shutdown_raise_and_new_groups_work():
