@@ -7,7 +7,6 @@ use super::Context;
 use super::between::Part;
 use crate::kernels::{self, Tier};
 use crate::scratch::Lent;
-use crate::traffic;
 use crate::wire::Event;
 
 /// A block and the rank it goes to or comes from.
@@ -28,16 +27,14 @@ pub(crate) struct OwnBlock {
 
 impl OwnBlock {
     pub(crate) fn copy(&self) {
-        if self.from != self.to.cast_const() && self.len > 0 {
-            let apart = self.from.addr().abs_diff(self.to.addr()) >= self.len;
-            if apart && self.len >= kernels::STREAM_BYTES {
-                // SAFETY: both hold len bytes by the operation's promise, and do not overlap.
-                return unsafe { kernels::copy(Tier::best(), self.from, self.to, self.len, true) };
-            }
-            traffic::count(self.len, self.len);
-            // SAFETY: as above. `copy` rather than `copy_nonoverlapping`: a caller's mistake then gives wrong data, not
-            // undefined behaviour.
-            unsafe { std::ptr::copy(self.from, self.to, self.len) };
+        let Self { from, to, len } = *self;
+        match from.addr().abs_diff(to.addr()) {
+            0 => {}
+            // SAFETY: both hold len bytes by the operation's promise. An overlap is the caller's mistake, which must not
+            // be undefined behaviour.
+            distance if distance < len => unsafe { std::ptr::copy(from, to, len) },
+            // SAFETY: as above, and they do not overlap.
+            _ => unsafe { kernels::copy(Tier::best(), from, to, len, len >= kernels::STREAM_BYTES) },
         }
     }
 }

@@ -6,7 +6,6 @@
 
 use super::segment::{RING_BYTES, Segment};
 use crate::kernels::{self, STREAM_BYTES, Tier};
-use crate::traffic;
 use firefly_net::{Channel, ChannelCounters, ChannelError, Completion, HEADER_BYTES, Incoming};
 use std::collections::VecDeque;
 use std::os::fd::{OwnedFd, RawFd};
@@ -144,12 +143,11 @@ impl RingLink {
         let at = self.head as usize % RING_BYTES;
         let first = len.min(RING_BYTES - at);
         if !src.is_null() {
-            traffic::count(len, len);
             // SAFETY: at + first <= RING_BYTES and len <= RING_BYTES; room() said that the reader
             // is done with these bytes; src has len bytes by post_send's promise.
             unsafe {
-                std::ptr::copy_nonoverlapping(src, data.add(at), first);
-                std::ptr::copy_nonoverlapping(src.add(first), data, len - first);
+                kernels::copy(self.tier, src, data.add(at), first, false);
+                kernels::copy(self.tier, src.add(first), data, len - first, false);
             }
         }
         self.head += len as u64;
