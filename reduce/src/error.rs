@@ -114,6 +114,15 @@ impl ReduceError {
         Self::Protocol { detail: detail.into() }
     }
 
+    pub(crate) fn block_mismatch([rank, peer]: [u32; 2], sequence: u64, sent: u64, wanted: u64) -> Self {
+        Self::Mismatch {
+            detail: format!(
+                "rank {rank} and rank {peer} disagree about the size of a block in operation {sequence}: one side has \
+                 {sent} bytes to send, the other expects {wanted}"
+            ),
+        }
+    }
+
     pub(crate) fn bootstrap(detail: impl Into<String>) -> Self {
         Self::Bootstrap { detail: detail.into() }
     }

@@ -18,7 +18,7 @@ use crate::ops::reduce::{Slice, Wanted, WireReduce};
 use crate::options::Options;
 use crate::perf::Collective;
 use crate::placement::Placement;
-use crate::shm::arena::{ArenaOp, Mode, Places};
+use crate::shm::arena::{ArenaOp, Mode, Pair, Places};
 use crate::shm::segment::{DEVICE_SLOT_BYTES, DEVICE_SLOTS};
 use firefly_types::lock;
 use std::ops::Range;
@@ -33,6 +33,7 @@ const MAX_NODES_WITH_DIRECT_BLOCKS: usize = DEVICE_SLOTS / 4;
 
 /// A caller's memory: address and number of elements.
 #[derive(Clone, Copy, Debug)]
+#[repr(C)]
 pub struct RawBuf {
     /// First element; may be null when `count` is 0.
     pub ptr: *mut u8,
@@ -479,11 +480,21 @@ impl Request<'_> {
                 let (mine_in, mine_out) = (input[me as usize], output[me as usize]);
                 self.equal(mine_in, mine_out)?;
                 let descriptor = describe(OpKind::AllToAll, None, None, 0);
-                let body = exchange(
-                    others().map(|r| block(r, input[r as usize])).collect(),
-                    others().map(|r| block(r, output[r as usize])).collect(),
-                    Some(own_block(mine_in, mine_out, dsize)),
-                );
+                let body = if arena {
+                    let pairs = input.iter().zip(&output).map(|(input, output)| Pair {
+                        input: input.ptr,
+                        input_bytes: input.count * dsize,
+                        output: output.ptr,
+                        output_bytes: output.count * dsize,
+                    });
+                    Body::Arena(ArenaOp::all_to_all(pairs.collect(), me as usize))
+                } else {
+                    exchange(
+                        others().map(|r| block(r, input[r as usize])).collect(),
+                        others().map(|r| block(r, output[r as usize])).collect(),
+                        Some(own_block(mine_in, mine_out, dsize)),
+                    )
+                };
                 (descriptor, body)
             }
             Operation::Gather { root } => {

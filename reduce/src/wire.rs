@@ -367,13 +367,7 @@ impl Wire {
     }
 
     fn length_mismatch(&self, sequence: u64, peer: u32, sent: u64, wanted: u64) -> ReduceError {
-        ReduceError::Mismatch {
-            detail: format!(
-                "rank {} and rank {peer} disagree about the size of a block in operation {sequence}: one side has \
-                 {sent} bytes to send, the other expects {wanted}",
-                self.rank
-            ),
-        }
+        ReduceError::block_mismatch([self.rank, peer], sequence, sent, wanted)
     }
 
     /// Moves what can be moved. `Err` is a failure of the whole group; lost peers are a matter of

@@ -119,7 +119,7 @@ pub unsafe extern "C" fn ffr_memory_regions(
     for (ptr, bytes) in memory.memory.regions() {
         if count < n && !regions.is_null() {
             // SAFETY: count < n.
-            unsafe { regions.add(count).write(FfrBuf { ptr: ptr.cast(), count: bytes as u64 }) };
+            unsafe { regions.add(count).write(FfrBuf { ptr: ptr.cast(), count: bytes }) };
         }
         count += 1;
     }

@@ -545,7 +545,7 @@ unsafe fn submit(
             unsafe { done(context.0, status, message.as_ptr()) };
         }) as firefly_reduce::Callback
     });
-    let request = Request { operation, dtype, input: &input, output: &output };
+    let request = Request { operation, dtype, input, output };
     // SAFETY: the caller's promise about the memory is the callee's.
     unsafe {
         match location {
@@ -558,22 +558,16 @@ unsafe fn submit(
 
 /// # Safety
 /// `bufs` is null or an array of `n`.
-unsafe fn buffers(bufs: *const FfrBuf, n: usize) -> Result<Vec<RawBuf>, ReduceError> {
-    let bad = |detail: &str| ReduceError::Invalid { detail: format!("ffr_submit: {detail}") };
+unsafe fn buffers<'a>(bufs: *const FfrBuf, n: usize) -> Result<&'a [RawBuf], ReduceError> {
     if n == 0 {
-        return Ok(Vec::new());
+        return Ok(&[]);
     }
     if bufs.is_null() || n > 4096 {
-        return Err(bad("an array of buffers is NULL or exceeds the maximum group size"));
+        let detail = "ffr_submit: an array of buffers is NULL or exceeds the maximum group size".into();
+        return Err(ReduceError::Invalid { detail });
     }
     // SAFETY: an array of n by the caller's promise.
-    let bufs = unsafe { std::slice::from_raw_parts(bufs, n) };
-    bufs.iter()
-        .map(|b| {
-            let count = usize::try_from(b.count).map_err(|_| bad("a buffer is larger than memory"))?;
-            Ok(RawBuf { ptr: b.ptr.cast(), count })
-        })
-        .collect()
+    Ok(unsafe { std::slice::from_raw_parts(bufs, n) })
 }
 
 fn outcome(outcome: Option<Result<(), ReduceError>>) -> i32 {

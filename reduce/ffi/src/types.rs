@@ -118,14 +118,8 @@ pub struct FfrStats {
 }
 
 /// `ffr_buf`.
-#[repr(C)]
-#[derive(Clone, Copy, Debug)]
-pub struct FfrBuf {
-    /// First element.
-    pub ptr: *mut c_void,
-    /// Elements.
-    pub count: u64,
-}
+pub type FfrBuf = firefly_reduce::RawBuf;
+const _: () = assert!(usize::BITS == 64, "the count of an ffr_buf has 64 bits");
 
 /// `ffr_done_fn`.
 pub type FfrDone = unsafe extern "C" fn(*mut c_void, i32, *const c_char);

@@ -15,6 +15,8 @@
 //! Cost per rank for an all-reduce of S bytes over N ranks: (N-1)/N S copied in, S read and S/N
 //! written by the sum (inputs of others from cache), S/N copied to the slot, (N-1)/N S copied out.
 
+mod all_to_all;
+
 use super::device::Node;
 use super::ring::Doorbell;
 use super::segment::{
@@ -25,6 +27,7 @@ use crate::dtype::{DType, ReduceOp};
 use crate::header::Descriptor;
 use crate::kernels::{self, Stage, Tier};
 use crate::ops::exchange::OwnBlock;
+pub(crate) use all_to_all::Pair;
 use std::cell::Cell;
 use std::ops::Index;
 use std::sync::Arc;
@@ -43,7 +46,7 @@ pub(crate) struct Arena {
     segments: Vec<Arc<Segment>>,
     bells: Vec<Arc<Doorbell>>,
     /// Steps of all operations that this rank has begun.
-    begun: u64,
+    begun: Cell<u64>,
     /// Digest of these operations.
     history: u64,
     /// Bells wait until all that can be done at once is done.
@@ -85,6 +88,8 @@ pub(crate) enum Mode {
     ReduceScatter,
     /// All-gather of equal blocks; the output of rank i's block is `outputs[i]`.
     AllGather,
+    /// All-to-all of any blocks.
+    AllToAll,
     /// Broadcast from a root.
     Broadcast { root: usize },
     /// Nobody goes on before all are here: one step without data.
@@ -129,6 +134,8 @@ pub(crate) struct ArenaOp {
     pub(crate) outputs: Places<*mut u8>,
     /// A root's own block of a broadcast that is not in place.
     pub(crate) own: Option<OwnBlock>,
+    /// The blocks of an all-to-all, whose `count` is the longest block known so far.
+    pairs: Box<[Pair]>,
     /// What is reduced is one part of a larger tree, and comes out as a partial result.
     pub(crate) part_of_tree: bool,
     /// Digest of the operations up to this one.
@@ -164,7 +171,7 @@ impl Arena {
             names,
             segments,
             bells,
-            begun: 0,
+            begun: Cell::new(0),
             history: 0,
             quiet: Cell::new(false),
             consumed,
@@ -239,6 +246,7 @@ impl ArenaOp {
             inputs,
             outputs,
             own: None,
+            pairs: Box::default(),
             part_of_tree: false,
             history: 0,
             stride: 0,
@@ -259,6 +267,7 @@ impl ArenaOp {
     fn find_stride(&self, ranks: usize) -> usize {
         let bytes = match self.mode {
             Mode::ReduceScatter => (SLOT_BYTES / ranks) & !63,
+            Mode::AllToAll => all_to_all::piece_bytes(ranks),
             // Several steps, so that the others copy while the root does.
             Mode::Broadcast { .. } => {
                 let some = (self.count * self.dtype.size() / 8).next_multiple_of(64);
@@ -290,8 +299,8 @@ impl ArenaOp {
         }
         self.stride = self.find_stride(arena.size());
         self.steps = if self.mode == Mode::Barrier { 1 } else { self.count.div_ceil(self.stride) as u64 };
-        self.first = arena.begun;
-        arena.begun += self.steps;
+        self.first = arena.begun.get();
+        arena.begun.set(self.first + self.steps);
         arena.history = descriptor.digest(arena.history, sequence);
         self.history = arena.history;
     }
@@ -481,6 +490,7 @@ impl ArenaOp {
                     copy(self.inputs[r], range.start, r * self.stride, range.len);
                 }
             }
+            Mode::AllToAll => self.fill_lanes(arena, tier),
             Mode::Barrier => {}
         }
         self.staged += 1;
@@ -573,6 +583,7 @@ impl ArenaOp {
                 unsafe { kernels::reduce(tier, self.dtype, self.op, dst, &srcs, &factors, range.len) };
                 arena.count(0, (ranks - 1) * range.len * size, ranks * range.len * size);
             }
+            Mode::AllToAll => self.empty_lanes(arena, sequence, tier)?,
             Mode::Barrier => {}
             Mode::AllGather | Mode::Broadcast { .. } => {
                 for r in 0..ranks {
@@ -592,7 +603,7 @@ impl ArenaOp {
                     let dst = user(dst, range.start).cast_mut();
                     if src != dst.cast_const() {
                         // SAFETY: both hold range.len elements; an own block in place is skipped.
-                        unsafe { kernels::copy(tier, src, dst, range.len * size, self.streams()) };
+                        unsafe { kernels::copy(tier, src, dst, range.len * size, self.streams(arena)) };
                     }
                     if !own_input {
                         arena.count(0, range.len * size, 0);
@@ -610,8 +621,9 @@ impl ArenaOp {
     }
 
     /// Whether results go past the caches.
-    fn streams(&self) -> bool {
-        self.count * self.dtype.size() >= kernels::STREAM_BYTES
+    fn streams(&self, arena: &Arena) -> bool {
+        let blocks = if matches!(self.mode, Mode::AllGather | Mode::AllToAll) { arena.size() } else { 1 };
+        blocks * self.count * self.dtype.size() >= kernels::STREAM_BYTES
     }
 
     fn collect(&mut self, arena: &Arena, tier: Tier) {
@@ -629,7 +641,7 @@ impl ArenaOp {
             unsafe {
                 let dst = self.outputs[0].add((range.start + share.start) * size);
                 let src = arena.segments[r].slot_output(step).cast_const();
-                kernels::copy(tier, src, dst, share.len * size, self.streams());
+                kernels::copy(tier, src, dst, share.len * size, self.streams(arena));
             }
             arena.count(0, share.len * size, 0);
         }

@@ -30,9 +30,9 @@ use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
 pub(crate) const RING_BYTES: usize = 512 << 10;
 /// Staging slots per rank: enough that copying in, reducing and copying out overlap.
 pub(crate) const SLOTS: usize = 4;
-/// Bytes of a slot's input half, and of its output half. With all of a node's slots this stays
-/// about the size of a second-level cache per rank, and the overhead per step stays small.
-pub(crate) const SLOT_BYTES: usize = 256 << 10;
+/// Bytes of a slot's input half, and of its output half. All slots of a rank then fit a
+/// second-level cache of 1 MiB. Twice as much overflows it, and at 32 KiB the overhead per step shows.
+pub(crate) const SLOT_BYTES: usize = 128 << 10;
 /// Most bytes that a slot takes of an operation in which one rank's slots alone are filled. Where ranks take turns on few
 /// cores, each of its four goes further with them.
 pub(crate) const ROOT_SLOT_BYTES: usize = 1 << 20;

@@ -250,7 +250,11 @@ fn alltoall() {
                 run(group, Operation::AllToAll, dtype, &[data.buf(dtype)], &[out.buf(dtype)]).unwrap();
                 expect(rank, "all-to-all", dtype, &out, &wanted);
             }
-            let len = |from: u32, to: u32| ((from * 3 + to * 5) % 4 * 1111) as usize;
+            // Ranks without the one long block must take its steps too.
+            let long = if dtype == DType::F32 { 400_000 } else { 0 };
+            let len = |from: u32, to: u32| {
+                ((from * 3 + to * 5) % 4 * 1111) as usize + if (from, to) == (1, 0) { long } else { 0 }
+            };
             let block = |from: u32, to: u32| pattern(dtype, from * 5 + to, len(from, to));
             let mut data = Memory::new(&joined(0..n, |to| block(me, to)));
             let wanted = joined(0..n, |from| block(from, me));
