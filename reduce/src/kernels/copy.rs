@@ -1,7 +1,6 @@
 //! Copies between tensors and staging slots.
 //!
-//! The C library's `rep movsb` overwrites whole cache lines without fetching them. Between cores that share no cache, that
-//! fills a slot twice as fast as vector stores do. But it never writes a piece past the caches, because it judges by the
+//! The C library's copy suits the processor best. But it never writes a piece past the caches, because it judges by the
 //! size of one call, not of the message.
 
 use super::Tier;

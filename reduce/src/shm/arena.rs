@@ -22,6 +22,7 @@ use super::ring::Doorbell;
 use super::segment::{
     Control, Label, ROOT_SLOT_BYTES, SLOT_BYTES, SLOTS, SMALL_BYTES, Segment, disagreement,
 };
+use super::writer::Writer;
 use crate::ReduceError;
 use crate::dtype::{DType, ReduceOp};
 use crate::header::Descriptor;
@@ -55,6 +56,7 @@ pub(crate) struct Arena {
     consumed: Vec<Cell<u64>>,
     /// Of one reduction, kept for the next.
     lists: Cell<Lists>,
+    writer: Writer,
     /// Bytes staged for others, bytes read from others, input bytes reduced.
     pub(crate) counted: Cell<Counted>,
 }
@@ -176,6 +178,7 @@ impl Arena {
             quiet: Cell::new(false),
             consumed,
             lists: Cell::default(),
+            writer: Writer::default(),
             counted: Cell::default(),
         }
     }
@@ -465,7 +468,7 @@ impl ArenaOp {
             // SAFETY: from + len <= count elements of a submitted operation's input; at + len is at most the
             // slot's size by `stride`, or the label's by `is_small`; every reader has consumed the slot's last step.
             unsafe {
-                kernels::copy(tier, input.add(from * size), slot.add(at * size), len * size, false);
+                arena.writer.copy(tier, input.add(from * size), slot.add(at * size), len * size);
             }
             arena.count(len * size, 0, 0);
         };
@@ -571,7 +574,7 @@ impl ArenaOp {
                 if self.mode == (Mode::AllReduce { whole: false }) {
                     // The sum's own stores would first fetch each line of the slot from its readers' caches.
                     // SAFETY: both hold share.len elements of the type that comes out.
-                    unsafe { kernels::copy(tier, own, slot, share.len * result_size, false) };
+                    unsafe { arena.writer.copy(tier, own, slot, share.len * result_size) };
                 }
                 arena.count(0, (ranks - 1) * share.len * size, ranks * share.len * size);
             }

@@ -7,3 +7,4 @@ pub(crate) mod device;
 pub(crate) mod numa;
 pub(crate) mod ring;
 pub(crate) mod segment;
+mod writer;

@@ -5,6 +5,7 @@
 //! before use.
 
 use super::segment::{RING_BYTES, Segment};
+use super::writer::Writer;
 use crate::kernels::{self, STREAM_BYTES, Tier};
 use firefly_net::{Channel, ChannelCounters, ChannelError, Completion, HEADER_BYTES, Incoming};
 use std::collections::VecDeque;
@@ -72,6 +73,7 @@ pub(crate) struct RingLink {
     my_local: usize,
     bell: Arc<Doorbell>,
     tier: Tier,
+    writer: Writer,
     head: u64,
     tail: u64,
     queue: VecDeque<Outgoing>,
@@ -99,6 +101,7 @@ impl RingLink {
             my_local,
             bell,
             tier: Tier::best(),
+            writer: Writer::default(),
             head: 0,
             tail: 0,
             queue: VecDeque::new(),
@@ -146,8 +149,8 @@ impl RingLink {
             // SAFETY: at + first <= RING_BYTES and len <= RING_BYTES; room() said that the reader
             // is done with these bytes; src has len bytes by post_send's promise.
             unsafe {
-                kernels::copy(self.tier, src, data.add(at), first, false);
-                kernels::copy(self.tier, src.add(first), data, len - first, false);
+                self.writer.copy(self.tier, src, data.add(at), first);
+                self.writer.copy(self.tier, src.add(first), data, len - first);
             }
         }
         self.head += len as u64;

@@ -30,8 +30,8 @@ use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
 pub(crate) const RING_BYTES: usize = 512 << 10;
 /// Staging slots per rank: enough that copying in, reducing and copying out overlap.
 pub(crate) const SLOTS: usize = 4;
-/// Bytes of a slot's input half, and of its output half. All slots of a rank then fit a
-/// second-level cache of 1 MiB. Twice as much overflows it, and at 32 KiB the overhead per step shows.
+/// Bytes of a slot's input half, and of its output half. The slots compete with the tensors for
+/// the caches: 256 KiB were up to a third slower, and at 32 KiB the overhead per step shows.
 pub(crate) const SLOT_BYTES: usize = 128 << 10;
 /// Most bytes that a slot takes of an operation in which one rank's slots alone are filled. Where ranks take turns on few
 /// cores, each of its four goes further with them.

@@ -70,7 +70,7 @@ impl ArenaOp {
                 if self.staged == 0 {
                     lane.cast::<Header>().write(Header { bytes: input_bytes, longest: self.count });
                 }
-                kernels::copy(tier, input.add(start), lane.add(HEADER_BYTES), len, false);
+                arena.writer.copy(tier, input.add(start), lane.add(HEADER_BYTES), len);
             }
             arena.count(len, 0, 0);
         }
