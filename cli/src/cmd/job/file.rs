@@ -140,13 +140,9 @@ fn complete(spec: &SpecArgs, path: &Path, file: JobFile, options: &SpecArgs) -> 
 /// The words that set the option `key` on a command line. Fails if `parser` refuses them.
 fn option_words(parser: &mut clap::Command, key: &str, value: &Value) -> Result<Vec<String>> {
     let Some(option) = parser.get_arguments().find(|option| option.get_long() == Some(key)) else {
-        let mut known =
+        let known =
             ["command", "roles"].into_iter().chain(parser.get_arguments().filter_map(clap::Arg::get_long));
-        // The first letter must agree, because `cpus` is no misspelling of `gpus`.
-        let is_near = |known: &&str| {
-            key.get(..1) == known.get(..1) && strsim::normalized_damerau_levenshtein(key, known) >= 0.75
-        };
-        if let Some(near) = known.find(is_near) {
+        if let Some(near) = scheduler_compat::intended_key(key, known) {
             bail!("unknown key `{key}`: use `{near}`");
         }
         bail!("unknown key `{key}`: use the long name of an option of `ff job submit`");

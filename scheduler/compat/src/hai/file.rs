@@ -198,8 +198,7 @@ fn non_empty(text: Option<String>) -> Option<String> {
 /// Ignores unknown fields as HAI does, but rejects probable misspellings of known ones.
 fn unknown(prefix: &str, others: &Others, known: &[&str], ignored: &mut Vec<String>) -> Result<(), String> {
     for name in others.keys() {
-        let near = |known: &&&str| strsim::normalized_damerau_levenshtein(&name.to_lowercase(), known) >= 0.7;
-        if let Some(meant) = known.iter().find(near) {
+        if let Some(meant) = crate::intended_key(name, known.iter().copied()) {
             return Err(format!("unknown field {prefix}{name}: did you mean {prefix}{meant}?"));
         }
         ignored.push(format!("{prefix}{name} (unknown field)"));
