@@ -15,8 +15,6 @@
 //! Cost per rank for an all-reduce of S bytes over N ranks: (N-1)/N S copied in, S read and S/N
 //! written by the sum (inputs of others from cache), S/N copied to the slot, (N-1)/N S copied out.
 
-mod all_to_all;
-
 use super::device::Node;
 use super::ring::Doorbell;
 use super::segment::{
@@ -28,7 +26,6 @@ use crate::dtype::{DType, ReduceOp};
 use crate::header::Descriptor;
 use crate::kernels::{self, Stage, Tier};
 use crate::ops::exchange::OwnBlock;
-pub(crate) use all_to_all::Pair;
 use std::cell::Cell;
 use std::ops::Index;
 use std::sync::Arc;
@@ -270,7 +267,7 @@ impl ArenaOp {
     fn find_stride(&self, ranks: usize) -> usize {
         let bytes = match self.mode {
             Mode::ReduceScatter => (SLOT_BYTES / ranks) & !63,
-            Mode::AllToAll => all_to_all::piece_bytes(ranks),
+            Mode::AllToAll => lane_bytes(ranks),
             // Several steps, so that the others copy while the root does.
             Mode::Broadcast { .. } => {
                 let some = (self.count * self.dtype.size() / 8).next_multiple_of(64);
@@ -651,6 +648,105 @@ impl ArenaOp {
         self.collected += 1;
         arena.control(arena.rank).consumed.0.store(step + 1, Ordering::Release);
         arena.ring();
+    }
+}
+
+/// A lane's header has a cache line to itself, which keeps the pieces aligned.
+const LANE_HEADER_BYTES: usize = 64;
+
+/// In the first step. A rank knows only its own blocks, but all ranks must take the same number of steps.
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct LaneHeader {
+    /// The length of the block in this lane.
+    bytes: usize,
+    /// The length of the sender's longest block.
+    longest: usize,
+}
+
+/// What this rank sends to one rank, and what it receives from it.
+pub(crate) struct Pair {
+    pub(crate) input: *const u8,
+    pub(crate) input_bytes: usize,
+    pub(crate) output: *mut u8,
+    pub(crate) output_bytes: usize,
+}
+
+/// How much of a block one step moves. The lanes share a slot's input and output.
+fn lane_bytes(ranks: usize) -> usize {
+    SLOT_BYTES.min((ROOT_SLOT_BYTES / (ranks - 1) - LANE_HEADER_BYTES) & !63)
+}
+
+/// All-to-all. A rank's slot has one lane for each peer, and a step moves one piece of every block.
+impl ArenaOp {
+    /// `pairs` is indexed by rank. The two blocks of `rank` itself have the same length.
+    pub(crate) fn all_to_all(pairs: Box<[Pair]>, rank: usize) -> Self {
+        let Pair { input: from, output: to, input_bytes: len, .. } = pairs[rank];
+        let peers = pairs.iter().enumerate().filter(|&(peer, _)| peer != rank);
+        // Even empty blocks need the step with the headers.
+        let longest = peers.map(|(_, pair)| pair.input_bytes).fold(1, usize::max);
+        let (input, output) = (Places::One(std::ptr::null()), Places::One(std::ptr::null_mut()));
+        let op = Self::new(Mode::AllToAll, DType::U8, ReduceOp::Sum, longest, input, output);
+        Self { pairs, own: Some(OwnBlock { from, to, len }), ..op }
+    }
+
+    /// The lane from `sender` to `receiver` in the slot of `step`.
+    fn lane(&self, arena: &Arena, sender: usize, receiver: usize, step: u64) -> *mut u8 {
+        let index = (receiver + arena.size() - sender - 1) % arena.size();
+        arena.segments[sender].slot_input(step).wrapping_add(index * (LANE_HEADER_BYTES + self.stride))
+    }
+
+    /// The offset and length of a block's piece in the operation's step `number`.
+    fn piece(&self, block_bytes: usize, number: u64) -> (usize, usize) {
+        let start = (number as usize * self.stride).min(block_bytes);
+        (start, self.stride.min(block_bytes - start))
+    }
+
+    fn fill_lanes(&self, arena: &Arena, tier: Tier) {
+        for peer in arena.others() {
+            let Pair { input, input_bytes, .. } = self.pairs[peer];
+            let lane = self.lane(arena, arena.rank, peer, self.first + self.staged);
+            let (start, len) = self.piece(input_bytes, self.staged);
+            // SAFETY: all lanes fit the slot by `lane_bytes`, and its last readers are done. The piece lies inside the
+            // submitted block.
+            unsafe {
+                if self.staged == 0 {
+                    lane.cast::<LaneHeader>().write(LaneHeader { bytes: input_bytes, longest: self.count });
+                }
+                arena.writer.copy(tier, input.add(start), lane.add(LANE_HEADER_BYTES), len);
+            }
+            arena.count(len, 0, 0);
+        }
+    }
+
+    fn empty_lanes(&mut self, arena: &Arena, sequence: u64, tier: Tier) -> Result<(), ReduceError> {
+        for peer in arena.others() {
+            let Pair { output, output_bytes, .. } = self.pairs[peer];
+            let lane = self.lane(arena, peer, arena.rank, self.first + self.reduced);
+            if self.reduced == 0 {
+                // SAFETY: the peer has staged this step, and any bytes are a valid header.
+                let LaneHeader { bytes, longest } = unsafe { lane.cast::<LaneHeader>().read() };
+                if bytes != output_bytes {
+                    let ranks = [arena.rank, peer].map(|place| arena.names[place]);
+                    return Err(ReduceError::block_mismatch(
+                        ranks,
+                        sequence,
+                        bytes as u64,
+                        output_bytes as u64,
+                    ));
+                }
+                self.count = self.count.max(longest);
+                self.steps = self.count.div_ceil(self.stride) as u64;
+                arena.begun.set(self.first + self.steps);
+            }
+            let (start, len) = self.piece(output_bytes, self.reduced);
+            // SAFETY: as in `fill_lanes`.
+            unsafe {
+                kernels::copy(tier, lane.add(LANE_HEADER_BYTES), output.add(start), len, self.streams(arena))
+            };
+            arena.count(0, len, 0);
+        }
+        Ok(())
     }
 }
 
