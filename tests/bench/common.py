@@ -15,6 +15,14 @@ from typing import Any
 PAUSE_SECONDS = 2
 """Longer than the kernel caches a mount's names and attributes."""
 
+COLLECTIVE_BYTES = [16, 4 << 10, 50_004, 64 << 10, 1 << 20, 3_000_004, 16 << 20, 256 << 20, 1 << 30]
+"""Some are odd on purpose."""
+
+
+def collective_bytes(ranks: int) -> list[int]:
+    """Where ranks outnumber cores, small sizes would only measure the kernel's scheduler."""
+    return [size for size in COLLECTIVE_BYTES if size >= 1 << 20 or ranks <= (os.cpu_count() or 1)]
+
 
 def spread(samples: list[float]) -> dict:
     """Median and extremes of some repeats."""

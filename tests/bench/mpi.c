@@ -1,5 +1,6 @@
 /* Times collectives: the slowest rank's mean over some repeats, out of place. It calls MPI, or ffreduce's C interface
-   with -DFFREDUCE, or oneCCL if it is compiled as C++ with -DONECCL. MPI cannot sum bf16.
+   with -DFFREDUCE, or oneCCL if it is compiled as C++ with -DONECCL. MPI cannot sum bf16. With -DCOPY, it only copies
+   the input to the output.
 
    Arguments: a collective, float or bfloat16, and then pairs of repeats and bytes. The bytes are those of the larger
    buffer. Rank 0 prints "BYTES MICROSECONDS" for each pair. */
@@ -59,6 +60,14 @@ static void run(void *in, void *out, size_t whole, size_t block) {
     if (kind == ALL_TO_ALL) ccl::alltoall(in, out, block, type, *group).wait();
     if (kind == BROADCAST) ccl::broadcast(out, whole, type, 0, *group).wait();
 }
+#elif defined(COPY)
+static void join(void) {}
+
+static void run(void *in, void *out, size_t whole, size_t block) {
+    memcpy(out, in, whole * (is_bf16 ? 2 : 4));
+    /* The compiler must not merge the repeats. */
+    __asm__ volatile("" ::: "memory");
+}
 #else
 static void join(void) { check(!is_bf16, "MPI cannot sum bf16"); }
 
@@ -96,7 +105,11 @@ static double microseconds(int repeats, size_t bytes) {
     }
     double mine = (MPI_Wtime() - started) / repeats, slowest;
     MPI_Allreduce(&mine, &slowest, 1, MPI_DOUBLE, MPI_MAX, MPI_COMM_WORLD);
+#ifdef COPY
+    fill(last, 1, rank + 1);
+#else
     fill(last, 1, kind <= REDUCE_SCATTER ? ranks * (ranks + 1) / 2 : kind == BROADCAST ? 1 : ranks);
+#endif
     check(!memcmp(out + ((kind == REDUCE_SCATTER ? block : whole) - 1) * size, last, size), "the result is wrong");
     free(in);
     free(out);

@@ -4,8 +4,8 @@
     tests/bench/mpi.py --library DIR [--ranks 2 4] [--collectives all_reduce ...] [--rounds 5] [--json FILE]
 
 `deploy/setup.sh mpi-peers` installs them. Every side is mpi.c, without Python or torch, and ffreduce is called through
-its C interface. Sums are also timed in bf16, which only oneCCL has. Small messages are left out where ranks outnumber
-cores, because all sides would then measure the kernel's scheduler. So are MPICH and oneCCL, which spin.
+its C interface. Sums are also timed in bf16, which only oneCCL has. MPICH and oneCCL spin, so they are left out where ranks
+outnumber cores. The floor is a plain copy from each rank's input to its output, which no all-reduce can avoid.
 """
 
 import argparse
@@ -19,10 +19,8 @@ from pathlib import Path
 
 import common
 
-# Repeats and bytes. Samples of a few milliseconds vary too much to compare. Some sizes are odd on purpose.
-SMALL = [(10_000, 16), (10_000, 4 << 10), (2000, 16 << 10), (2000, 50_004), (2000, 64 << 10)]
-LARGE = [(200, 1 << 20), (60, 3_000_004), (10, 16 << 20), (2, 256 << 20)]
-HUGE = [(1, 1 << 30)]
+# Samples of a few milliseconds vary too much to compare.
+SAMPLE_BYTES, MAX_REPEATS = 200 << 20, 10_000
 SUMS = ["all_reduce", "reduce_scatter"]
 COLLECTIVES = [*SUMS, "all_gather", "all_to_all", "broadcast"]
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -35,6 +33,7 @@ SIDES = {
     "Intel MPI": ("impi", INTEL),
     "oneCCL": ("impi", INTEL + " -genv CCL_ATL_TRANSPORT mpi -genv CCL_KVS_IFACE lo -genv CCL_LOG_LEVEL error"),
     "ffreduce": ("openmpi", OPEN_MPI),
+    "copy": ("openmpi", OPEN_MPI),
 }
 
 
@@ -59,6 +58,7 @@ def compile_for(side: str, folder: Path, library: Path) -> Path:
     if libmpi is None:
         raise SystemExit(f"cannot find {side} in {root}: run `deploy/setup.sh mpi-peers`")
     more = {
+        "copy": ["-DCOPY"],
         "oneCCL": ["-DONECCL", f"{root}/lib/libccl.so.1"],
         "ffreduce": ["-DFFREDUCE", f"-I{REPOSITORY}/reduce/ffi/include", f"{library}/libffreduce.so"],
     }
@@ -83,11 +83,11 @@ def microseconds(side: str, program: Path, ranks: int, arguments: list[str]) -> 
 
 def compare(programs: dict[str, Path], ranks: int, collective: str, dtype: str, rounds: int) -> dict[int, dict]:
     """By size: each side's times, and ours relative to the best peer of the same round."""
-    peers = [side for side in SIDES if side != "ffreduce"] if has_cores(ranks) else ["Open MPI", "Intel MPI"]
+    peers = ["Open MPI", "Intel MPI", *(["MPICH", "oneCCL"] if has_cores(ranks) else [])]
     peers = peers if dtype == "float" else ["oneCCL"]
-    cases = (SMALL if has_cores(ranks) else []) + LARGE + (HUGE if collective == "all_reduce" else [])
+    cases = [(min(MAX_REPEATS, max(1, SAMPLE_BYTES // size)), size) for size in common.collective_bytes(ranks)]
     arguments = [collective, dtype, *(str(number) for case in cases for number in case)]
-    sides = [*peers, "ffreduce"]
+    sides = [*peers, "ffreduce", *(["copy"] if collective == "all_reduce" else [])]
     runs = [{side: microseconds(side, programs[side], ranks, arguments) for side in sides} for _ in range(rounds)]
     return {
         size: {

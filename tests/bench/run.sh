@@ -32,6 +32,10 @@ echo "load average before: $(cut -d' ' -f1-3 /proc/loadavg)"
 "$python" "$here/transformer.py" --json "$out/transformer.json"
 "$python" "$here/mpi.py" --library "$(dirname "$ff")" --json "$out/mpi.json"
 .cache/trainers/bin/python "$here/shared_memory.py" --json "$out/shared-memory.json"
+for script in interfaces overlap; do
+    LD_PRELOAD="$(realpath "$(dirname "$ff")")/libffnccl.so" "$python" python/tests/cuda_standin "$python" "$here/$script.py" |
+        tee "$out/$script.txt"
+done
 "$here/cargo-bench.sh" kernels | tee "$out/kernels.txt"
 "$here/cargo-bench.sh" coding | tee "$out/coding.txt"
 "$here/cargo-bench.sh" fat_tree | tee "$out/fat-tree.txt"

@@ -19,12 +19,9 @@ from typing import Any
 import firefly  # noqa: F401  (It registers the backend.)
 import torch
 import torch.distributed as dist
-from common import on_ranks, spread, table, text, write
+from common import collective_bytes, on_ranks, spread, table, text, write
 
 from reduce import SAMPLE_SECONDS, timed, turns
-
-SMALL = [4 << 10, 50_004, 64 << 10]
-LARGE = [1 << 20, 3_000_004, 16 << 20, 256 << 20, 1 << 30]
 
 Samples = dict[tuple[str, int], dict[str, list[float]]]
 
@@ -51,12 +48,12 @@ def rank_main(rank: int, ranks: int, port: int, operator: ModuleType, rounds: in
     }
     samples: Samples = {}
     for dtype in (torch.float32, torch.bfloat16):
-        for size in SMALL + LARGE if ranks <= (os.cpu_count() or 1) else LARGE:
+        for size in collective_bytes(ranks):
             tensor, counts = torch.empty(size // dtype.itemsize, dtype=dtype), {}
             for side, all_reduce in sides.items():
                 all_reduce(tensor.fill_(rank + 1))
                 assert tensor[[0, -1]].tolist() == [ranks * (ranks + 1) / 2] * 2, f"{side} is wrong at {size} bytes"
-                seconds, _ = timed(tensor.zero_(), all_reduce, 10 if size in SMALL else 1)
+                seconds, _ = timed(tensor.zero_(), all_reduce, 10 if size < 1 << 20 else 1)
                 counts[side] = max(1, round(SAMPLE_SECONDS / seconds))
             times = samples[str(dtype).removeprefix("torch."), size] = {side: [] for side in sides}
             for number in range(rounds):
@@ -77,6 +74,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
+    if torch.backends.cpu.get_cpu_capability() == "AVX2":
+        print("DeepSpeed is not measured: its operator needs AVX-512, which this CPU lacks")
+        return
     from deepspeed.ops.op_builder.cpu import ShareMemCommBuilder
 
     # DeepSpeed compiles its operator with ninja at the first use.
