@@ -9,7 +9,7 @@ from typing import cast
 
 from ._groups import nccl_backends
 
-__all__ = ["clear_failure", "failure", "outputs_unlocked"]
+__all__ = ["backend_failure", "clear_failure", "failure", "outputs_unlocked"]
 
 
 def _native() -> ModuleType | None:
@@ -26,11 +26,16 @@ def _preloaded(name: str, result: type[ctypes.c_char_p] | None) -> bytes | None:
     return cast("bytes | None", function())
 
 
+def backend_failure() -> str | None:
+    """The error of the backend's first failed collective."""
+    native = _native()
+    return cast("str | None", native and native.failure())
+
+
 def failure() -> str | None:
     """The error of the first ffreduce collective that failed in this process, or that of a broken NCCL group."""
-    native = _native()
-    if native and (cause := native.failure()):
-        return str(cause)
+    if cause := backend_failure():
+        return cause
     if text := _preloaded("ffnccl_failure", ctypes.c_char_p):
         return text.decode(errors="replace")
     # The kernels of an aborted NCCL operation end without a result, and the stream continues.

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from . import _affinity, _environment, _intra_node, _torch_versions
+from . import _affinity, _environment, _intra_node, _torch_save, _torch_versions
 
 NAME = "ffreduce"
 # Ranks of a job in which each has a connection of its own to the store, besides torch's. The store's server may be in
@@ -40,6 +40,7 @@ def _native():
         globals()["_C"] = _C
         # Progress threads end before the interpreter does.
         atexit.register(_C.shutdown_all)
+        _torch_save.install()
     return _C
 
 

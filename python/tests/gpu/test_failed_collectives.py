@@ -55,21 +55,26 @@ def test_an_output_is_unusable_until_the_failure_is_cleared(device, tmp_path):
     def body(rank):
         whole, other = torch.ones(1000, device=device), torch.ones(10, device=device)
         alone, _ = dist.new_subgroups(1, backend="gloo")
+        last = tmp_path / f"last-{rank}.pt"
+        torch.save(whole * 7, last)
         fail_on_rank_0(rank, whole[:500])
         if rank == 1:
             return
         for use in (
             lambda: whole + 1,
             lambda: whole.cpu().numpy(),
-            lambda: torch.save({"weight": whole}, tmp_path / "invalid.pt"),
+            lambda: torch.save({"weight": whole}, last),
             lambda: safetensors.torch.save({"weight": whole}),
             lambda: pickle.dumps(whole),
         ):
             with pytest.raises(RuntimeError, match="(?s)failed to write it.*missing ranks: 1"):
                 use()
+        assert torch.load(last, map_location="cpu").tolist() == [7.0] * 1000
         # An emergency save of what the collective did not write still works.
-        torch.save(other, tmp_path / "valid.pt")
-        assert torch.load(tmp_path / "valid.pt", map_location="cpu").tolist() == [1.0] * 10
+        last.chmod(0o640)
+        torch.save(other, last)
+        assert torch.load(last, map_location="cpu").tolist() == [1.0] * 10 and last.stat().st_mode & 0o777 == 0o640
+        assert sorted(os.listdir(tmp_path)) == ["last-0.pt", "last-1.pt"]
         assert Checkpoints(tmp_path / "empty", group=alone).load({"weight": whole}) is None
         with pytest.raises(RuntimeError, match="failed to write it"):
             whole.sum()
