@@ -380,10 +380,10 @@ class FireflyBackend : public c10d::Backend {
       const c10d::AllToAllOptions& opts) override {
     Call call(FFR_ALLTOALL, "all_to_all_single");
     call.keep.push_back(readable(input, call.name));
-    call.results.push_back(writable(output, call.name, false));
+    const Tensor out = call.addResult(output);
     const Tensor& in = call.keep.back();
     splits(in, inputSplits, "input", [&](uint64_t n, uint64_t at) { call.addIn(in, n, at); });
-    splits(output, outputSplits, "output", [&](uint64_t n, uint64_t at) { call.addOut(output, n, at); });
+    splits(out, outputSplits, "output", [&](uint64_t n, uint64_t at) { call.addOut(out, n, at); });
     return start(OpType::ALLTOALL_BASE, std::move(call), opts, {input});
   }
 

@@ -159,8 +159,8 @@ struct Call {
     keep.push_back(readable(tensor, name));
     addIn(keep.back(), keep.back().numel());
   }
-  // A tensor that is written; what is written in its place, and has its content.
-  Tensor writes(const Tensor& tensor, bool elementwise = false) {
+  // Adds a result. Returns the contiguous tensor that is written in its place, and has its content.
+  Tensor addResult(const Tensor& tensor, bool elementwise = false) {
     Tensor place = tensor;
     if (isTurned(tensor)) {
       place = tensor.detach().contiguous();
@@ -168,6 +168,11 @@ struct Call {
     }
     writable(place, name, elementwise);
     results.push_back(tensor);
+    return place;
+  }
+  // A tensor that is written as one buffer.
+  Tensor writes(const Tensor& tensor, bool elementwise = false) {
+    const Tensor place = addResult(tensor, elementwise);
     addOut(place, place.numel());
     return place;
   }

@@ -447,5 +447,9 @@ def test_transposed_tensors_are_taken_by_element_whatever_the_others_have():
         parts = [turned(), turned()]
         dist.all_gather(parts, turned(rank))
         assert all(part.equal(wanted + source) for source, part in enumerate(parts))
+        # Each rank sends everything to the other.
+        rows = [len(wanted) * (peer != rank) for peer in range(2)]
+        dist.all_to_all_single(tensor := turned(-1), turned(100 * rank), rows, rows)
+        assert tensor.equal(wanted + 100 * (1 - rank))
 
     run(2, body)

@@ -478,7 +478,13 @@ impl Request<'_> {
                 let input = self.blocks("input", self.input, size)?;
                 let output = self.blocks("output", self.output, size)?;
                 let (mine_in, mine_out) = (input[me as usize], output[me as usize]);
-                self.equal(mine_in, mine_out)?;
+                if mine_in.count != mine_out.count {
+                    return Err(invalid(format!(
+                        "this all-to-all sends {} elements from rank {me} to itself, but expects {}; correct the split \
+                         sizes",
+                        mine_in.count, mine_out.count
+                    )));
+                }
                 let descriptor = describe(OpKind::AllToAll, None, None, 0);
                 let body = if arena {
                     let pairs = input.iter().zip(&output).map(|(input, output)| Pair {
