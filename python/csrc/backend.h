@@ -645,6 +645,11 @@ class FireflyBackend : public c10d::Backend {
   c10::intrusive_ptr<c10d::Work> submit(
       OpType type, Call* calls, size_t n, milliseconds timeout, bool asyncOp, const Tensors& inputs) {
     abortAfterFailure();
+    // Only now, so that the other ranks of a broken group learn the cause.
+    for (const Call& call : std::span(calls, n)) {
+      if (call.unusable && Failure::breaks(number_)) C10_THROW_ERROR(DistBackendError, "ffreduce: " + earlierFailure());
+      if (call.unusable) std::rethrow_exception(call.unusable);
+    }
     auto comm = this->comm();
     const int kind = calls[0].args.kind;
     const auto stager = holder_->stager(calls[0].device);
@@ -747,8 +752,11 @@ class FireflyBackend : public c10d::Backend {
   // Keeps invalid data from reaching other ranks, which get the cause instead of a timeout.
   void abortAfterFailure() {
     if (!Failure::breaks(number_)) return;
-    const auto reason = "an earlier collective on device tensors failed: " + Failure::cause().value_or("");
-    if (const auto comm = held()) ffr_comm_abort(comm.get(), reason.c_str());
+    if (const auto comm = held()) ffr_comm_abort(comm.get(), earlierFailure().c_str());
+  }
+
+  static std::string earlierFailure() {
+    return "an earlier collective on device tensors failed: " + Failure::cause().value_or("");
   }
 
   // Notes the Work while operations are coalesced.

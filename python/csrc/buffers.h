@@ -108,6 +108,7 @@ struct Call {
   uint64_t bytesIn = 0, bytesOut = 0;
   at::ScalarType type = at::ScalarType::Undefined;
   c10::Device device = at::kCPU; // where the buffers are
+  std::exception_ptr unusable;   // why a tensor cannot be accessed, as after a failed collective
 
   Call(ffr_op_kind kind, const char* name) : name(name) {
     args.struct_size = sizeof args;
@@ -142,7 +143,12 @@ struct Call {
     // Only channels_last device tensors get here uncopied. The ranks compare their layouts, because a copy needs a kernel.
     if (!tensor.is_contiguous()) args.tag = layoutOf(tensor);
     const uint64_t size = tensor.element_size();
-    char* base = elements ? static_cast<char*>(tensor.data_ptr()) + offset * size : nullptr;
+    char* base = nullptr;
+    try {
+      if (elements) base = static_cast<char*>(tensor.data_ptr()) + offset * size;
+    } catch (const c10::Error&) {
+      unusable = std::current_exception();
+    }
     return {base, elements * element(tensor, moved, name).units};
   }
 

@@ -12,10 +12,10 @@
 #include <cstdio>
 #include <mutex>
 #include <optional>
+#include <set>
 #include <span>
 #include <string>
 #include <utility>
-#include <vector>
 
 namespace firefly {
 
@@ -25,7 +25,9 @@ class Failure {
     State& all = state();
     std::lock_guard<std::mutex> lock(all.mutex);
     if (!all.cause) all.cause = cause;
-    for (const c10::Storage& storage : outputs) setLocked(all.outputs.emplace_back(storage.getWeakStorageImpl()), true);
+    // Each is locked only once, because another thread may be reading its message.
+    for (const c10::Storage& storage : outputs)
+      if (const auto [output, isNew] = all.outputs.insert(storage.getWeakStorageImpl()); isNew) setLocked(*output, true);
     if (!breaksGroups) return;
     if (!all.lastBrokenGroup) all.raiseAtShutdown = true;
     all.lastBrokenGroup = all.groups.load();
@@ -82,7 +84,6 @@ class Failure {
   static void setLocked(const WeakStorage& output, bool locked) {
     c10::StorageImpl* const storage = output._unsafe_get_target();
     if (!locked) return storage->clear_data_ptr_access_error_msg_();
-    if (storage->throw_on_immutable_data_ptr()) return;
     // Despite its name, this keeps the data.
     storage->release_data_and_set_meta_custom_data_ptr_error_msg_(
         "cannot use this tensor: a collective failed to write it, so its values are invalid. Restart from a "
@@ -92,7 +93,7 @@ class Failure {
   struct State {
     std::mutex mutex;
     std::optional<std::string> cause;
-    std::vector<WeakStorage> outputs;
+    std::set<WeakStorage> outputs;
     std::atomic<uint64_t> groups{0}, lastBrokenGroup{0};
     bool raiseAtShutdown = false;
   };

@@ -6,7 +6,6 @@ torch truncates the file before it reads any tensor. A locked tensor would then 
 import os
 import shutil
 import tempfile
-from typing import Any
 
 import torch.serialization
 
@@ -25,7 +24,7 @@ class _Writer(torch.serialization._open_zipfile_writer_file):
             os.close(descriptor)
         super().__init__(name)
 
-    def __exit__(self, *raised: Any) -> None:
+    def __exit__(self, *raised: object) -> None:
         if self._replaces is None:
             return super().__exit__(*raised)
         try:

@@ -66,6 +66,7 @@ def test_an_output_is_unusable_until_the_failure_is_cleared(device, tmp_path):
             lambda: torch.save({"weight": whole}, last),
             lambda: safetensors.torch.save({"weight": whole}),
             lambda: pickle.dumps(whole),
+            lambda: dist.all_reduce(whole, group=dist.new_group([0], use_local_synchronization=True)),
         ):
             with pytest.raises(RuntimeError, match="(?s)failed to write it.*missing ranks: 1"):
                 use()
