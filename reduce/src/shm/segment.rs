@@ -51,7 +51,7 @@ const PAGE: usize = 4096;
 const CONTROL: usize = 3 * PAGE;
 /// Operations that a rank remembers for its peers to compare with theirs.
 pub(crate) const ISSUED: usize = 64;
-const MAGIC: u64 = 0x3467_6573_5246_4646; // "FFFRseg4"
+const MAGIC: u64 = 0x3567_6573_5246_4646; // "FFFRseg5"
 /// Longest failure text kept for peers.
 const NOTICE_BYTES: usize = 1024;
 
