@@ -12,8 +12,5 @@ pub mod slurm;
 /// The known key of a job file of which `key` is probably a misspelling.
 pub fn intended_key<'a>(key: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let key = key.to_lowercase();
-    // The first letter must agree, because `cpus` is no misspelling of `gpus`.
-    known.into_iter().find(|known| {
-        key.get(..1) == known.get(..1) && strsim::normalized_damerau_levenshtein(&key, known) >= 0.7
-    })
+    known.into_iter().find(|known| strsim::normalized_damerau_levenshtein(&key, known) >= 0.7)
 }

@@ -142,6 +142,8 @@ fn option_words(parser: &mut clap::Command, key: &str, value: &Value) -> Result<
     let Some(option) = parser.get_arguments().find(|option| option.get_long() == Some(key)) else {
         let known =
             ["command", "roles"].into_iter().chain(parser.get_arguments().filter_map(clap::Arg::get_long));
+        // The first letter must agree, because `cpus` is no misspelling of `gpus`.
+        let known = known.filter(|known| key.get(..1) == known.get(..1));
         if let Some(near) = scheduler_compat::intended_key(key, known) {
             bail!("unknown key `{key}`: use `{near}`");
         }

@@ -308,6 +308,7 @@ options:
             ("node_count: 4", "node_count: four", "\"four\""),
             ("node_count: 4", "node_count: 0", "at least 1"),
             ("node_count: 4", "node_counts: 4", "did you mean resource.node_count?"),
+            ("node_count: 4", "ode_count: 4", "did you mean resource.node_count?"),
             ("priority: 30", "priority: urgent", "very-high"),
             ("  entrypoint", "\tentrypoint", "line 6: YAML is indented with spaces"),
             ("/data/llm ", "oss://bucket/llm ", "HAI's own storage"),
